@@ -7,7 +7,7 @@
 
 namespace {
 
-bool armed = false;  // Only this thread allocates while it is set: one thread is asked for.
+bool armed = false;  // Changed only between calls, when no helper allocates.
 
 void* counted(std::size_t bytes) {
   if (armed) gq::MemoryPool::instance().fail_if_told();
@@ -88,6 +88,18 @@ void test_with_helpers() {
   }
 }
 
+/// The same for work on ids that is done while other threads copy or fetch the values.
+void test_beside_helpers() {
+  gq::Spec spec;
+  spec.num_threads = 3;
+  Random random(7);
+  for (const IdKind kind : {IdKind::ascending, IdKind::raw}) {
+    const Offer offer = random_offer(random, spec, gq::wake_copy_bytes / (64 * sizeof(float)), 64, kind);
+    block_of(spec, offer, 64, false);  // Starts the helpers, which may fail without an error.
+    CHECK(fail_each([&] { block_of(spec, offer, 64, false); }) >= 3);
+  }
+}
+
 }  // namespace
 
 // Not inlined: the compiler would see malloc meet operator delete, and warn.
@@ -108,5 +120,6 @@ int main() {
   }
   test_dense();
   test_with_helpers();
+  test_beside_helpers();
   std::puts("alloc: good");
 }

@@ -44,7 +44,7 @@ std::uint64_t types_of(const gq::Spec& spec) {
 }
 
 void test_random_logs() {
-  constexpr std::size_t widths[] = {1, 2, 3, 4, 5, 7, 8, 16, 33, 64, 100};
+  constexpr std::size_t widths[] = {1, 2, 3, 4, 5, 7, 8, 16, 32, 33, 64, 100};
   constexpr IdKind kinds[] = {IdKind::ascending, IdKind::raw, IdKind::sparse_raw, IdKind::sparse_ascending,
                               IdKind::few};
   for (std::uint64_t seed = 1; seed <= 60; ++seed) {
@@ -81,6 +81,22 @@ void test_large_logs() {
       }
       check_log(random, spec, offers, width);
     }
+  }
+}
+
+/// Gradients so large that threads share their copy, or fetch them while they are ordered, and that their sums are
+/// streamed; with rows that can be streamed, and rows that cannot.
+void test_large_gradients() {
+  for (const std::size_t width : {std::size_t{64}, std::size_t{67}}) {
+    current_seed = width;
+    Random random(width);
+    gq::Spec spec;
+    spec.reduction = gq::Reduction::mean;
+    const std::size_t num_rows = gq::stream_bytes / (width * sizeof(float)) + 1;
+    std::vector<Offer> offers;
+    for (const IdKind kind : {IdKind::raw, IdKind::ascending, IdKind::few})
+      offers.push_back(random_offer(random, spec, num_rows, width, kind));
+    check_log(random, spec, offers, width);
   }
 }
 
@@ -337,6 +353,7 @@ int main() {
   test_edges();
   test_random_logs();
   test_large_logs();
+  test_large_gradients();
   test_finite_is_judged_after_repeats();
   test_distinct_bytes();
   test_distinct_ids_whatever_the_salt();

@@ -58,7 +58,7 @@ struct Gradient {
 inline bool sum_groups(const Spec& spec, const Ordered& order, std::size_t distinct, std::size_t width, DType type,
                        unsigned char* out, bool check) {
   const std::size_t row_bytes = width * item_bytes(type);
-  const std::size_t groups = std::max<std::size_t>(1, piece_bytes / 4 / (row_bytes + 1));
+  const std::size_t groups = std::max<std::size_t>(1, short_piece_bytes / (row_bytes + 1));
   const std::size_t total = order.ends[distinct - 1];
   std::atomic<bool> finite{true};
   const bool spread = distinct * row_bytes >= spread_bytes;
@@ -71,6 +71,7 @@ inline bool sum_groups(const Spec& spec, const Ordered& order, std::size_t disti
     task.rows = order.rows + task.skipped;
     task.num_rows = total - task.skipped;
     task.width = width;
+    task.stream = !check && row_bytes % 32 == 0 && total * row_bytes >= stream_bytes;
     task.out = out + begin * row_bytes;
     with_types(spec.storage, spec.accumulate, [&](auto types) {
       using T = decltype(types);
@@ -93,21 +94,23 @@ inline void order_block(const Spec& spec, const Gradient& gradient, Buffer ids, 
   list.size = 1;
   list.num_rows = gradient.num_rows;
   list.ascending = false;
-  GRADQUORUM_DISPATCH(min_max_ids(span.ids, span.count, list.low, list.high));
   const Buffer places(checked_mul(gradient.num_rows, sizeof(RowAddress) + sizeof(std::uint32_t)));
   Buffer sorted(checked_mul(gradient.num_rows, sizeof(std::int64_t)));
   Ordered order;
   order.ids = sorted.as<std::int64_t>();
   order.rows = places.as<RowAddress>();
   order.ends = reinterpret_cast<std::uint32_t*>(order.rows + gradient.num_rows);
-  const std::size_t distinct = order_range(list, order);
-  block.num_rows = distinct;
+  fetch_during(spec, gradient.values, span.count * span.stride, [&] {
+    GRADQUORUM_DISPATCH(min_max_ids(span.ids, span.count, list.low, list.high));
+    block.num_rows = order_range(list, order);
+    block.ids = Buffer(block.num_rows * sizeof(std::int64_t));
+    std::memcpy(block.ids.bytes(), order.ids, block.ids.size());
+    block.sample = IdSample::of(order.ids, block.num_rows);
+  });
+  const std::size_t distinct = block.num_rows;
   block.dtype = distinct == gradient.num_rows ? spec.storage : spec.accumulate;
   block.owned = Buffer(checked_mul(checked_mul(distinct, gradient.width), item_bytes(block.dtype)));
-  block.ids = Buffer(distinct * sizeof(std::int64_t));
-  std::memcpy(block.ids.bytes(), sorted.bytes(), block.ids.size());
   block.values = block.owned.bytes();
-  block.sample = IdSample::of(block.ids.as<std::int64_t>(), distinct);
   block.finite =
       sum_groups(spec, order, distinct, gradient.width, block.dtype, block.owned.bytes(), gradient.check_finite);
 }
@@ -127,8 +130,9 @@ inline Block make_block(const Spec& spec, const Gradient& gradient) {
   }
   block.num_rows = gradient.num_rows;
   block.ids = std::move(ids);
-  block.sample = IdSample::of(block.ids.as<std::int64_t>(), block.num_rows);
+  const auto sample = [&block] { block.sample = IdSample::of(block.ids.as<std::int64_t>(), block.num_rows); };
   if (gradient.lender != nullptr) {
+    sample();
     block.lender = gradient.lender;
     block.values = gradient.values;
     const std::size_t elements = bytes / item_bytes(spec.storage);
@@ -137,7 +141,7 @@ inline Block make_block(const Spec& spec, const Gradient& gradient) {
   }
   block.owned = Buffer(bytes);
   block.values = block.owned.bytes();
-  if (bytes != 0) block.finite = copy_values(spec, gradient.values, block.owned.bytes(), bytes, gradient.check_finite);
+  block.finite = copy_values(spec, gradient.values, block.owned.bytes(), bytes, gradient.check_finite, sample);
   return block;
 }
 

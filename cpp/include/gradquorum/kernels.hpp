@@ -214,9 +214,8 @@ GRADQUORUM_FN void sum_element(const RowsTask& task, const RowAddress* rows, con
 
 /// Asks for the lines of the first bytes of a row that will be read soon. A row need not begin where a line does.
 GRADQUORUM_FN void fetch_row(RowAddress row, std::size_t bytes) {
-  const RowAddress end = row + bytes;
-  for (RowAddress line = row & ~RowAddress{63}; line < end; line += 64)
-    __builtin_prefetch(reinterpret_cast<const char*>(line), 0, 3);
+  for (std::size_t at = 0; at < bytes; at += 64) __builtin_prefetch(reinterpret_cast<const char*>(row + at), 0, 3);
+  __builtin_prefetch(reinterpret_cast<const char*>(row + bytes - 1), 0, 3);
 }
 
 /// What the sums of a group are divided by, to which so many rows belong.
@@ -226,14 +225,38 @@ GRADQUORUM_FN A divisor_of(const RowsTask& task, std::size_t group, std::size_t 
   return static_cast<A>(task.touched != nullptr ? task.touched[group] : static_cast<std::int64_t>(count));
 }
 
-/// Adds up the groups of a task.
+/// Adds up the groups of a task whose rows are K vectors wide: they stay in registers, and no loop goes along them.
+template <class A, int K>
+GRADQUORUM_FN void sum_short_rows(const RowsTask& task) {
+  constexpr std::size_t bytes = K * sizeof(Wide<A>);
+  constexpr std::size_t ahead = std::min<std::size_t>(64, 4096 / bytes);
+  const std::size_t fetch_until = task.fetch && task.num_rows > ahead ? task.num_rows - ahead : 0;
+  std::size_t i = 0;
+  for (std::size_t group = 0; group < task.num_groups; ++group) {
+    const std::size_t end = task.ends[group] - task.skipped;
+    const std::size_t count = end - i;
+    Pack<A, K> sums;
+    if (i < fetch_until) fetch_row(task.rows[i + ahead], bytes);
+    add_pack<A, A, false, true>(task.rows[i], 0, A{}, sums);
+    while (++i < end) {
+      if (i < fetch_until) fetch_row(task.rows[i + ahead], bytes);
+      add_pack<A, A, false, false>(task.rows[i], 0, A{}, sums);
+    }
+    const A divisor = divisor_of<A>(task, group, count);
+    if (divisor != A{1}) divide_pack(sums, divisor);
+    store_pack<A, A>(task.out + group * bytes, sums, task.stream);
+  }
+}
+
+/// Adds up the groups of a task, whatever the width of its rows.
 template <class S, class A, class D, bool Weighted>
-GRADQUORUM_TARGET void sum_rows(const RowsTask& task) {
+GRADQUORUM_FN void sum_any_rows(const RowsTask& task) {
   constexpr std::size_t n = lanes<A>;
   const std::size_t width = task.width;
   const std::size_t out_bytes = width * sizeof(D);
   const std::size_t fetched = std::min<std::size_t>(width * sizeof(S), 1024);
   const std::size_t ahead = std::max<std::size_t>(2, std::min<std::size_t>(64, 4096 / (fetched + 1)));
+  const std::size_t fetch_until = task.fetch ? task.num_rows : 0;
   unsigned char* out = task.out;
   std::size_t first = 0;
   for (std::size_t group = 0; group < task.num_groups; ++group) {
@@ -241,7 +264,7 @@ GRADQUORUM_TARGET void sum_rows(const RowsTask& task) {
     const std::size_t count = end - first;
     const RowAddress* const rows = task.rows + first;
     const std::uint32_t* const weight_of = Weighted ? task.weight_of + first : nullptr;
-    const std::size_t stop = std::min(first + ahead + count, task.num_rows);
+    const std::size_t stop = std::min(first + ahead + count, fetch_until);
     for (std::size_t i = first + ahead; i < stop; ++i) fetch_row(task.rows[i], fetched);
     const A divisor = divisor_of<A>(task, group, count);
     std::size_t at = 0;
@@ -256,6 +279,21 @@ GRADQUORUM_TARGET void sum_rows(const RowsTask& task) {
     for (; at < width; ++at) sum_element<S, A, D, Weighted>(task, rows, weight_of, count, at, divisor, out);
     first += count;
     out += out_bytes;
+  }
+}
+
+/// Adds up the groups of a task. It comes by value: a store of a vector might change what a reference refers to.
+template <class S, class A, class D, bool Weighted>
+GRADQUORUM_TARGET void sum_rows(const RowsTask task) {
+  if constexpr (std::is_same_v<S, float> && std::is_same_v<A, float> && !Weighted) {  // The usual embeddings.
+    switch (task.width) {
+      case 2 * lanes<A>: sum_short_rows<A, 2>(task); break;
+      case 4 * lanes<A>: sum_short_rows<A, 4>(task); break;
+      case 8 * lanes<A>: sum_short_rows<A, 8>(task); break;
+      default: sum_any_rows<S, A, D, Weighted>(task);
+    }
+  } else {
+    sum_any_rows<S, A, D, Weighted>(task);
   }
 #if defined(__x86_64__)
   if (task.stream) _mm_sfence();

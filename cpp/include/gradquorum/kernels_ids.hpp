@@ -1,4 +1,5 @@
 // The inner loops over ids. Included by dispatch.hpp, and only there, once for each instruction set; see kernels.hpp.
+// A Bitmap comes by value: behind a reference its fields would be read again after each store.
 
 namespace gradquorum {
 namespace GRADQUORUM_ISA {
@@ -36,36 +37,33 @@ GRADQUORUM_FN std::uint64_t place(const Bitmap& map, std::int64_t id) {
 }
 
 /// Sets the bits of ids.
-GRADQUORUM_TARGET inline void mark_ids(const Bitmap& map, const std::int64_t* ids, std::size_t count) {
+GRADQUORUM_TARGET inline void mark_ids(const Bitmap map, const std::int64_t* ids, std::size_t count) {
   for (std::size_t i = 0; i < count; ++i) {
     const std::uint64_t x = place(map, ids[i]);
     map.words[x >> 6] |= std::uint64_t{1} << (x & 63);
   }
 }
 
-/// Counts the bits before each word and lists the ids; returns how many there are.
-GRADQUORUM_TARGET inline std::size_t list_ids(const Bitmap& map, std::int64_t* ids) {
+/// Counts the bits before each word; returns how many there are in all.
+GRADQUORUM_TARGET inline std::size_t count_ids(const Bitmap map) {
   std::size_t found = 0;
   for (std::size_t w = 0; w < map.num_words; ++w) {
     map.before[w] = static_cast<std::uint32_t>(found);
-    std::uint64_t word = map.words[w];
-    const std::uint64_t base = static_cast<std::uint64_t>(map.low) + (static_cast<std::uint64_t>(w) << 6);
-    while (word != 0) {
-      ids[found++] = static_cast<std::int64_t>(base + static_cast<std::uint64_t>(__builtin_ctzll(word)));
-      word &= word - 1;
-    }
+    found += static_cast<std::size_t>(__builtin_popcountll(map.words[w]));
   }
   return found;
 }
 
-/// For each id its place among the distinct ones; `sizes` of them go up by one.
-GRADQUORUM_TARGET inline void rank_ids(const Bitmap& map, const std::int64_t* ids, std::size_t count,
-                                       std::uint32_t* rank, std::uint32_t* sizes) {
+/// For each id its place among the distinct ones. There it is written to `distinct`, and `sizes` goes up by one.
+/// To list the distinct ids from the bitmap instead would mispredict a branch at most words.
+GRADQUORUM_TARGET inline void rank_ids(const Bitmap map, const std::int64_t* ids, std::size_t count,
+                                       std::uint32_t* rank, std::int64_t* distinct, std::uint32_t* sizes) {
   for (std::size_t i = 0; i < count; ++i) {
     const std::uint64_t x = place(map, ids[i]);
     const std::uint64_t below = map.words[x >> 6] & ((std::uint64_t{1} << (x & 63)) - 1);
     const std::uint32_t r = map.before[x >> 6] + static_cast<std::uint32_t>(__builtin_popcountll(below));
     rank[i] = r;
+    distinct[r] = ids[i];
     ++sizes[r];
   }
 }

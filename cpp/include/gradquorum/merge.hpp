@@ -160,7 +160,7 @@ class Merger {
     std::size_t longest = 0;
     for (std::size_t s = 0; s < list.size; ++s) longest = std::max(longest, list.spans[s].count);
     const Buffer ranks(longest * sizeof(std::uint32_t));
-    const std::size_t distinct = map.list(out.ids);
+    const std::size_t distinct = map.size();
     std::memset(out.ends, 0, distinct * sizeof(std::uint32_t));
     if (out.touched != nullptr) std::memset(out.touched, 0, distinct * sizeof(std::int64_t));
     const A neutral = std::is_floating_point_v<A> ? static_cast<A>(-0.0) : A{};  // x + -0 is x, also for -0.
@@ -168,7 +168,7 @@ class Merger {
     std::uint32_t* const rank = ranks.as<std::uint32_t>();
     for (std::size_t s = 0; s < list.size; ++s) {
       const Span& span = list.spans[s];
-      map.rank(span, rank, out.ends);
+      map.rank(span, rank, out);
       if (out.touched != nullptr) add_touched(span, rank, out.touched);
       const unsigned char* const from = reinterpret_cast<const unsigned char*>(span.row & ~accumulated_tag);
       if ((span.row & accumulated_tag) != 0) scatter<A, A>(from, rank, span, sums);
@@ -224,6 +224,7 @@ class Merger {
     task.denominator = options_.denominator;
     task.width = options_.width;
     task.out = out.values.bytes() + row * row_bytes_;
+    task.fetch = partition_.num_rows() * row_bytes_ >= fetch_bytes;
     task.stream = stream_;
     const bool keep = options_.result == spec_.accumulate;
     if (!range.summed) {

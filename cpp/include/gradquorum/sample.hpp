@@ -1,6 +1,7 @@
 /// Estimates how many distinct ids a log holds, from samples that each block takes of its own ids once.
 #pragma once
 
+#include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <cstring>
@@ -79,13 +80,13 @@ class DistinctSample {
 
   /// Takes ids in.
   void add(const std::int64_t* ids, std::size_t count) {
-    for (std::size_t i = 0; i < count; ++i) add_hash(hash_id(ids[i]));
+    add_hashes(count, [ids](std::size_t i) { return hash_id(ids[i]); });
   }
 
   /// Takes a sample in; its limit must not be below this one's.
   void add(const IdSample& sample) {
     const std::uint64_t* const hashes = sample.hashes.as<std::uint64_t>();
-    for (std::size_t i = 0; i < sample.size; ++i) add_hash(hashes[i]);
+    add_hashes(sample.size, [hashes](std::size_t i) { return hashes[i]; });
   }
 
   /// The estimate.
@@ -95,36 +96,48 @@ class DistinctSample {
   }
 
  private:
-  static constexpr std::size_t table_size = 4096;
+  static constexpr std::size_t table_size = 4096;  ///< At most half full between runs.
+  static constexpr std::size_t run = 128;          ///< Hashes that are taken in at a time.
 
   void clear() {
     std::memset(table_.bytes(), 0, table_.size());
     size_ = 0;
   }
 
-  void add_hash(std::uint64_t hash) {
-    if (hash > limit_) return;
-    insert(hash);
-    while (size_ * 2 > table_size) halve();
+  /// Takes hashes in, a run at a time: those below the limit are picked out without a branch, which nobody could predict.
+  template <class HashAt>
+  void add_hashes(std::size_t count, HashAt hash_at) {
+    for (std::size_t begin = 0; begin < count; begin += run) {
+      std::uint64_t kept[run];
+      std::size_t size = 0;
+      for (std::size_t i = begin, end = std::min(begin + run, count); i < end; ++i) {
+        kept[size] = hash_at(i);
+        size += kept[size] <= limit_;
+      }
+      for (std::size_t i = 0; i < size; ++i) insert(kept[i]);
+      while (size_ * 2 > table_size) halve();
+    }
   }
 
   void insert(std::uint64_t hash) {
     std::uint64_t* const table = table_.as<std::uint64_t>();
     std::size_t at = hash & (table_size - 1);
-    while (table[at] != 0 && table[at] != hash) at = (at + 1) & (table_size - 1);
-    if (table[at] == hash) return;
+    // One comparison for both ends of the search: a free place, or the same hash.
+    while (std::min(table[at], table[at] ^ hash) != 0) at = (at + 1) & (table_size - 1);
+    size_ += table[at] == 0;
     table[at] = hash;
-    ++size_;
   }
 
   /// Halves the limit and drops what is above it; ends, for there are no more hashes than the limit says.
   void halve() {
-    std::uint64_t kept[table_size / 2 + 1];
+    std::uint64_t kept[table_size / 2 + run + 1];
     std::size_t count = 0;
     limit_ /= 2;
     const std::uint64_t* const table = table_.as<std::uint64_t>();
-    for (std::size_t i = 0; i < table_size; ++i)
-      if (table[i] != 0 && table[i] <= limit_) kept[count++] = table[i];
+    for (std::size_t i = 0; i < table_size; ++i) {
+      kept[count] = table[i];
+      count += table[i] - 1 < limit_;  // A free place wraps around.
+    }
     clear();
     for (std::size_t i = 0; i < count; ++i) insert(kept[i]);
   }

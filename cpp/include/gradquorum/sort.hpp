@@ -81,19 +81,21 @@ class RangeBitmap {
     std::memset(map_.words, 0, map_.num_words * sizeof(std::uint64_t));
     for (std::size_t s = 0; s < list.size; ++s)
       GRADQUORUM_DISPATCH(mark_ids(map_, list.spans[s].ids, list.spans[s].count));
+    size_ = GRADQUORUM_DISPATCH(count_ids(map_));
   }
 
-  /// Lists the distinct ids; returns how many there are. To be called once, before rank().
-  std::size_t list(std::int64_t* ids) const { return GRADQUORUM_DISPATCH(list_ids(map_, ids)); }
+  /// Number of distinct ids.
+  std::size_t size() const { return size_; }
 
-  /// The place of each id among the distinct ones, counted in `sizes`.
-  void rank(const Span& span, std::uint32_t* ranks, std::uint32_t* sizes) const {
-    GRADQUORUM_DISPATCH(rank_ids(map_, span.ids, span.count, ranks, sizes));
+  /// The place of each id among the distinct ones. There it is written to `out.ids`, and counted in `out.ends`.
+  void rank(const Span& span, std::uint32_t* ranks, const Ordered& out) const {
+    GRADQUORUM_DISPATCH(rank_ids(map_, span.ids, span.count, ranks, out.ids, out.ends));
   }
 
  private:
-  Buffer memory_;  ///< Words, then the counts before them.
-  Bitmap map_;     ///< Points into memory_.
+  Buffer memory_;         ///< Words, then the counts before them.
+  Bitmap map_;            ///< Points into memory_.
+  std::size_t size_ = 0;  ///< Bits that are set.
 };
 
 /// Adds up the gradients per id.
@@ -105,13 +107,13 @@ inline void add_touched(const Span& span, const std::uint32_t* ranks, std::int64
 inline std::size_t order_dense(const SpanList& list, const Ordered& out) {
   const RangeBitmap map(list);
   const Buffer ranks(list.num_rows * sizeof(std::uint32_t));
-  const std::size_t distinct = map.list(out.ids);
+  const std::size_t distinct = map.size();
   std::memset(out.ends, 0, distinct * sizeof(std::uint32_t));
   if (out.touched != nullptr) std::memset(out.touched, 0, distinct * sizeof(std::int64_t));
   // `ends` holds in turn the number of rows of each id, where they begin, and, once they are in their places, their end.
   std::uint32_t* rank = ranks.as<std::uint32_t>();
   for (std::size_t s = 0; s < list.size; ++s) {
-    map.rank(list.spans[s], rank, out.ends);
+    map.rank(list.spans[s], rank, out);
     if (out.touched != nullptr) add_touched(list.spans[s], rank, out.touched);
     rank += list.spans[s].count;
   }
@@ -123,7 +125,7 @@ inline std::size_t order_dense(const SpanList& list, const Ordered& out) {
   }
   rank = ranks.as<std::uint32_t>();
   for (std::size_t s = 0; s < list.size; ++s) {
-    const Span& span = list.spans[s];
+    const Span span = list.spans[s];  // A copy, which no store of an address can change.
     RowAddress row = span.row;
     if (out.weight_of == nullptr) {
       for (std::size_t i = 0; i < span.count; ++i, row += span.stride) out.rows[out.ends[rank[i]]++] = row;

@@ -37,6 +37,7 @@ struct RowsTask {
   Denominator denominator;                     ///< What the sums are divided by.
   std::size_t width = 0;                       ///< Elements per row.
   unsigned char* out = nullptr;                ///< Result rows, one after the other.
+  bool fetch = true;                           ///< Ask for rows ahead: they are too many to be in the caches.
   bool stream = false;                         ///< Write around the caches; rows must be multiples of 32 bytes.
 };
 

@@ -88,23 +88,23 @@ class [[maybe_unused]] SignalsBlocked {
 #endif
 };
 
-/// Waits up to 20 us for what another thread is about to do, without sleeping: it may take longer to be woken.
-/// Returns whether it was done in time.
+/// How long a thread waits without sleeping: about what it takes to wake one.
+inline constexpr std::chrono::microseconds spin_time{50};
+
+/// Waits up to spin_time for what another thread is about to do.
 template <class Done>
-bool spin_until(Done&& done) {
-  constexpr std::chrono::microseconds longest{20};
-  const auto begin = std::chrono::steady_clock::now();
-  do {
+void spin_until(Done&& done) {
+  const auto until = std::chrono::steady_clock::now() + spin_time;
+  while (std::chrono::steady_clock::now() < until) {
     for (int i = 0; i < 16; ++i) {
-      if (done()) return true;
+      if (done()) return;
 #if defined(__x86_64__)
       _mm_pause();
 #elif defined(__aarch64__)
       __asm__ volatile("isb");
 #endif
     }
-  } while (std::chrono::steady_clock::now() - begin < longest);
-  return false;
+  }
 }
 
 /// Runs the pieces of jobs on the callers' threads and on helpers started on demand.
@@ -113,6 +113,7 @@ class ThreadPool {
   /// Calls task(i) once for each i < count, on at most `num_threads` threads, the caller's among them.
   /// Returns when all have ended; the first exception of a task is thrown here, the rest is not started.
   /// Without `wake` only helpers take part that are still awake: waking one can take as long as copying half a megabyte.
+  /// But they are woken for a job that follows the last within spin_time, as they will stay awake for the next ones.
   template <class Task>
   static void run(std::size_t num_threads, std::size_t count, Task&& task, bool wake = true) {
     const FloatModes modes;
@@ -207,6 +208,7 @@ class ThreadPool {
   void run(Job& job, bool wake) {
     {
       const std::lock_guard<std::mutex> lock(mutex_);
+      wake = wake || std::chrono::steady_clock::now() < last_end_ + spin_time;
       if (!stopped_) {
         if (wake) grow(job.helpers);
         job.link = jobs_;
@@ -230,6 +232,7 @@ class ThreadPool {
     }
     job.idle.wait(lock, [&job] { return job.active == 0; });
     if (error && !job.error) job.error = error;
+    last_end_ = std::chrono::steady_clock::now();
   }
 
   /// Starts helpers until there are `wanted`; fewer if the system gives no more. With mutex_ held.
@@ -301,6 +304,7 @@ class ThreadPool {
   Job* jobs_ = nullptr;               // Guarded by: mutex_
   std::atomic<std::size_t> working_{0}; ///< Threads that run pieces, callers and helpers; atomic.
   std::atomic<std::size_t> posted_{0};  ///< Jobs that came so far; changed with mutex_ held.
+  std::chrono::steady_clock::time_point last_end_;  // Of the last job. Guarded by: mutex_
   bool stopped_ = false;              // Guarded by: mutex_
   std::size_t num_helpers_ = 0;       // Guarded by: mutex_
   std::array<std::thread, max_helpers> helpers_;  // Guarded by: mutex_
