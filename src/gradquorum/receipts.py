@@ -30,6 +30,8 @@ class ApplyStatus(enum.Enum):
 
 STATUSES = tuple(ApplyStatus)
 """A status is saved and sent as its place in here, so new members go to the end."""
+_ACCEPTED = ApplyStatus.ACCEPTED
+"""Looking up a member of an enum takes as long as calling a function."""
 
 
 class ApplyReceipt(Struct, eq=False, gc=False):
@@ -75,7 +77,7 @@ class ApplyReceipt(Struct, eq=False, gc=False):
     __rich_repr__ = None  # type: ignore[assignment]  # else rich would show the fields
 
     def __bool__(self) -> bool:
-        return self.status is ApplyStatus.ACCEPTED
+        return self.status is _ACCEPTED
 
     def __deepcopy__(self, memo: dict[int, object]) -> ApplyReceipt:
         return copy.copy(self)  # unlike one in another process, it can watch the array

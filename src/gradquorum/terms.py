@@ -52,10 +52,10 @@ def check_flag(what: str, flag: Any) -> bool:
 
 def check_worker(worker: Any) -> int | str:
     """Return a worker's identity as an int or a str."""
+    if type(worker) is str or type(worker) is int:
+        return worker
     if isinstance(worker, str):
         return str.__str__(worker)  # what a member of an enum equals, not its name
-    if type(worker) is int:
-        return worker
     try:
         return as_integer("worker", worker)
     except InvalidArgumentError:
@@ -95,6 +95,8 @@ def check_timeout(timeout: Any) -> float | None:
     """Return seconds; None, as for infinity, is without end."""
     if timeout is None:
         return None
+    if type(timeout) is float and 0.0 <= timeout < math.inf:  # asking an abstract class is slow
+        return timeout
     if isinstance(timeout, _NO_NUMBERS) or not isinstance(timeout, numbers.Real):
         raise InvalidArgumentError(f"timeout: expected seconds or None, got {timeout!r}")
     try:

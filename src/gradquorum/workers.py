@@ -103,6 +103,8 @@ class AbstractWorker:
     def _judged(self, receipt: ApplyReceipt) -> ApplyReceipt:
         """Use up the number, which a failed call does not; warn if gradients are dropped for want of a `begin`."""
         self._sequence += 1
+        if receipt:
+            return receipt
         if receipt.status is ApplyStatus.DUPLICATE:
             self._catch_up()
         if not self._has_begun and receipt.status is ApplyStatus.STALE:

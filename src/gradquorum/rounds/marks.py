@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from msgspec import Struct
 
 from gradquorum.errors import InvalidArgumentError
 from gradquorum.receipts import STATUSES, ApplyStatus
@@ -12,8 +12,10 @@ __all__ = ["NO_MARKS", "WINDOW", "Marks", "check_marks"]
 WINDOW = 64
 """How far below a worker's highest sequence a number may still arrive."""
 
+_CODES = [bytes([1 + i]) for i in range(len(STATUSES))]
 
-class Marks(NamedTuple):
+
+class Marks(Struct, frozen=True, gc=False):
     """The highest sequence judged and what became of it and of the `WINDOW` below it. Immutable."""
 
     highest: int
@@ -39,8 +41,10 @@ class Marks(NamedTuple):
 
     def judged(self, sequence: int, status: ApplyStatus) -> Marks:
         """Return the marks with one more sequence judged."""
-        code = bytes((1 + STATUSES.index(status),))
+        code = _CODES[STATUSES.index(status)]
         behind = self.highest - sequence
+        if behind == -1:  # the next one, as nearly always
+            return Marks(sequence, code + self.window[:WINDOW])
         if behind >= 0:
             return Marks(self.highest, self.window[:behind] + code + self.window[behind + 1 :])
         skipped = bytes(min(-behind - 1, WINDOW))

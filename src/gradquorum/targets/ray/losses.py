@@ -171,7 +171,8 @@ def _undelivered(serials: Mapping[int, int], marks: Marks | None, settled: int |
         settled: the serial of the oldest round that has not been delivered, which tells of those that the marks have
             forgotten; None if that is not known.
     """
-    highest, window = NO_MARKS if marks is None else marks
+    marks = marks or NO_MARKS
+    highest, window = marks.highest, marks.window
     return {
         sequence: serial
         for sequence, serial in serials.items()

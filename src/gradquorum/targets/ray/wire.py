@@ -85,7 +85,7 @@ def pack_judged(answers: Sequence[Judged | Failure | Void]) -> bytes:
         receipt, serial, settled, marks = answer
         first = None if receipt.first_status is None else _CODES[receipt.first_status]
         judged = _CODES[receipt.status], receipt.step, receipt.lag, receipt.num_accumulated, first
-        packed.append((*judged, serial, settled, None if marks is None else tuple(marks)))
+        packed.append((*judged, serial, settled, None if marks is None else (marks.highest, marks.window)))
     return pickle.dumps(packed, pickle.HIGHEST_PROTOCOL)
 
 
