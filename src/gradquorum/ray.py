@@ -138,8 +138,9 @@ def watch(accumulator: AbstractAccumulator[Any], calls: Mapping[W, Any]) -> None
 def _on_ray(accumulator: AbstractAccumulator[Any]) -> Any:
     """Return the target of an accumulator on Ray."""
     from gradquorum.targets.ray.target import RayTarget
+    from gradquorum.targets.ray.unpickling import PendingTarget
 
     target = accumulator._target
-    if not isinstance(target, RayTarget):
+    if not isinstance(target, (RayTarget, PendingTarget)):
         raise InvalidArgumentError(f"accumulator: expected one on Ray, got {accumulator!r}")
     return target

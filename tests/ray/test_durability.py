@@ -1,15 +1,18 @@
 """With durability="checkpoint" nothing is lost, whoever dies, and nobody is told anything."""
 
+import asyncio
 import os
 import threading
+import time
 
 import numpy as np
 import pytest
 
 import gradquorum as gq
 from gradquorum.ray import Pipeline, Target
+from gradquorum.rounds import waiters
 from gradquorum.targets.ray.cluster import find_coordinator
-from tests.support import TIMEOUT, Call, assert_rows, look_into, wait_for_waiters, wait_until
+from tests.support import TIMEOUT, Call, assert_rows, look_into, num_blocked, wait_for_waiters, wait_until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
@@ -133,3 +136,26 @@ def test_round_is_closed_for_all_when_the_coordinator_has_just_died(ray_cluster,
     assert acc.close(for_all=True) == (durability is not None)
     wait_until(lambda: find_coordinator(name) is None, "the end of the coordinator")
     assert list(tmp_path.iterdir()) == []
+
+
+def test_timeouts_do_not_begin_anew_when_an_actor_dies(ray_cluster, name, tmp_path, monkeypatch):
+    pytest.importorskip("safetensors")
+    target = Target(1, durability="checkpoint", folder=tmp_path)
+    acc = gq.SparseConditionalAccumulator("float64", (5, 1), name, target=target, max_bytes=20, on_full="block")
+    other = gq.SparseConditionalAccumulator("float64", (5, 1), f"{name}-other", target=target)
+    assert acc.apply_grad([1], [[1.0]])
+    hour = 3600.0
+    calls = [
+        Call(acc.apply_grad, [2], [[1.0]], timeout=hour),
+        Call(other.wait_published, 1, timeout=hour),
+        Call(other.take_grad, 1, timeout=hour),
+        Call(other.submit_take(1, timeout=hour).result),
+        Call(asyncio.run, other.take_grad_async(1, timeout=hour)),
+    ]
+    wait_for_waiters(other, 3)
+    wait_until(lambda: num_blocked(acc) == 1)
+    monkeypatch.setattr(waiters, "monotonic", lambda: time.monotonic() + hour)  # in this process only
+    for one in (acc, other):
+        ray_cluster.kill(one._target._client.shards[0], no_restart=False)
+    assert [type(call.error()) for call in calls] == [gq.DeadlineExceededError] * len(calls)
+    assert (acc.close(for_all=True), other.close(for_all=True)) == (1, 0)

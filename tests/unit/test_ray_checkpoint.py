@@ -125,6 +125,7 @@ class Cluster:
             new_number=lambda: next(self._numbers),
             get=get,
             resume=resume,
+            insist=lambda call: get(call(client.incarnation)),
         )
         return Taker(client, self.number, self.spec)
 
@@ -413,5 +414,51 @@ def test_round_can_be_closed_while_it_is_saved(run):
         with pytest.raises(gq.ClosedError):
             await cluster.apply(1)
         assert closed == [1]
+
+    run(test)
+
+
+def test_state_is_asked_for_again_if_it_hears_of_a_shards_death_before_the_coordinator(run):
+    async def test(cluster):
+        await cluster.apply(1)
+        before = await cluster.ask("state")
+        cluster.life.stop()  # its watch is late
+        cluster.shard.kill()
+        assert (await cluster.ask("state")).keys() == before.keys()
+
+    run(test)
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing happens", "it is cancelled", "it is cancelled after another take"])
+def test_event_loop_of_a_coroutine_goes_on_while_its_delivery_is_saved(run, meanwhile):
+    async def test(cluster):
+        def count(timeout):
+            return cluster.taker().take(1, timeout, False, lambda merged: merged.num_gradients)
+
+        async def take():
+            loop, is_saving, may_end = asyncio.get_running_loop(), asyncio.Event(), asyncio.Event()
+
+            async def save_slowly():
+                loop.call_soon_threadsafe(is_saving.set)
+                await asyncio.wait_for(may_end.wait(), TIMEOUT / 4)
+
+            cluster.during_next_write(save_slowly, is_written=False)
+            task = asyncio.create_task(cluster.taker().take_async(1, None, False, lambda merged: merged.num_gradients))
+            await asyncio.wait_for(is_saving.wait(), TIMEOUT / 2)
+            assert not task.done()
+            if "another take" in meanwhile:
+                with pytest.raises(gq.DeadlineExceededError):
+                    count(0.0)
+            cluster.loop.call_soon_threadsafe(may_end.set)
+            if meanwhile == "nothing happens":
+                return await task
+            task.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await task
+            return count(0.0)
+
+        await cluster.apply(1)
+        assert await asyncio.to_thread(asyncio.run, take()) == 1
+        assert (await cluster.ask("num_undelivered"), await cluster.ask("global_step")) == (0, 1)
 
     run(test)

@@ -12,7 +12,7 @@ import secrets
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from queue import SimpleQueue
 from typing import Any, NoReturn
 
@@ -21,12 +21,13 @@ from gradquorum.daemon import Daemon
 from gradquorum.errors import ClosedError, GradQuorumError, ResourceExhaustedError, UnavailableError
 from gradquorum.key_locks import KeyLocks
 from gradquorum.rounds.membership import Worker
+from gradquorum.rounds.waiters import Deadline
 from gradquorum.specs import RoundSpec
 from gradquorum.targets.ray.cluster import connection, find_coordinator, make_coordinator, the_ray
 from gradquorum.targets.ray.losses import Losses
 from gradquorum.targets.ray.records import Failure, Opened, Resumed, Void
 
-__all__ = ["Client", "client_for", "drop"]
+__all__ = ["Client", "client_for", "drop", "timeouts"]
 
 _BACK_SECONDS = 60.0
 """How long calls wait for a coordinator or shard that is being restarted."""
@@ -74,6 +75,14 @@ def client_for(shared_name: str, spec: RoundSpec | None, target: Any, create: bo
             if monotonic() > deadline:
                 raise UnavailableError(str(gone)) from gone.__cause__
             time.sleep(_RETRY_SECONDS)
+
+
+def timeouts(timeout: float | None) -> Iterator[float | None]:
+    """Yield the timeout of each attempt at a call: all of it for the first, then what is left of it."""
+    deadline = Deadline(timeout)
+    yield timeout
+    while True:
+        yield None if timeout is None else deadline.left()
 
 
 def drop(client: Client, number: int) -> None:
@@ -207,10 +216,10 @@ class Client:
         if not self._is_connected:
             raise UnavailableError("the connection to Ray that this handle was made over has ended; make a new handle")
 
-    def ask(self, number: int, what: str, *arguments: Any, on_void: Callable[[], None] | None = None) -> Any:
+    def ask(self, number: int, what: str, *arguments: Any) -> Any:
         """Make a call about a handle, again if a round was void meanwhile, and return the answer."""
         ask = self.coordinator.ask.remote
-        return self.insist(lambda seen: ask(self.token, seen, number, what, *arguments), on_void, once=what in _ONCE)
+        return self.insist(lambda seen: ask(self.token, seen, number, what, *arguments), once=what in _ONCE)
 
     def insist(
         self, call: Callable[[int], Any], on_void: Callable[[], None] | None = None, *, once: bool = False

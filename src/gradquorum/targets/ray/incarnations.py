@@ -290,7 +290,9 @@ class Incarnations:
         incarnation = self.incarnation
         try:
             return await asyncio.get_running_loop().run_in_executor(self._threads, call, *arguments)
-        except GradQuorumError:
+        except GradQuorumError as error:
+            if isinstance(error, UnavailableError) and incarnation == self.incarnation:
+                await self.check()  # the call may have heard of a shard's death before we do
             if incarnation != self.incarnation:
                 return self.void()
             raise

@@ -108,7 +108,10 @@ class TakeQueue:
         if final:
             session.forget_take(number)
         del batch
-        return await self._recorded()
+        try:
+            return await self._recorded()
+        finally:
+            take.is_answered = True
 
     async def _recorded(self) -> Void | None:
         return None if await self._life.record() else self._life.void()

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from gradquorum.receipts import ApplyReceipt
 from gradquorum.rounds.marks import Marks
 from gradquorum.rounds.membership import Worker
+from gradquorum.rounds.waiters import Deadline
 from gradquorum.targets.interface import Terms
 
 __all__ = [
@@ -82,6 +83,8 @@ class Prepared(NamedTuple):
     terms: Terms
     parts: Mapping[int, Mapping[int, Part]]
     """By shard and member."""
+    deadline: Deadline | None = None
+    """Of the timeout of its terms, however often it is offered."""
 
 
 class OfferedPart(NamedTuple):

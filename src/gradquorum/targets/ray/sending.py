@@ -7,12 +7,14 @@ from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from gradquorum.engine import get_engine
 from gradquorum.engine.splitting import PackedRows, values_at
 from gradquorum.errors import GradQuorumError, UnavailableError, no_memory
 from gradquorum.receipts import ApplyReceipt
+from gradquorum.rounds.waiters import Deadline
 from gradquorum.specs import RoundSpec
 from gradquorum.targets.interface import Terms
 from gradquorum.targets.ray.client import Client
@@ -156,8 +158,11 @@ class Sender:
             raise no_memory(error) from error
 
     def renewed(self, prepared: Prepared) -> Prepared:
-        """Return a gradient to be offered again: a key is used once."""
-        return prepared._replace(number=self._client.new_number())
+        """Return a gradient to be offered again, in the time that is left: a key is used once."""
+        terms, deadline = prepared.terms, prepared.deadline
+        if deadline is not None:
+            terms = replace(terms, timeout=deadline.left())
+        return prepared._replace(number=self._client.new_number(), terms=terms)
 
     def _prepared(self, gradients: CheckedGradient, terms: Terms, keep: bool) -> Prepared:
         parts: dict[int, dict[int, Part]] = {}
@@ -172,7 +177,8 @@ class Sender:
                     parts.setdefault(shard, {})[member] = part
             shards = tuple([shard for shard, _ in sent])
             told.append(Told(shards, num_bytes, finite, gradient.late_error, gradient.row_shape))
-        return Prepared(self._client.new_number(), tuple(told), terms, parts)
+        deadline = None if terms.timeout is None else Deadline(terms.timeout)
+        return Prepared(self._client.new_number(), tuple(told), terms, parts, deadline)
 
     def _is_finite(self, member: int, gradient: CheckedSparse | CheckedDense) -> bool:
         """Judge a gradient as it is after its repeats are merged, in the wide type."""

@@ -25,6 +25,8 @@ class Take:
         self.withdrawn = False
         self.delivered = False
         """Whether its taker has said that it has the result. Until it takes again it may still give it back."""
+        self.is_answered = False
+        """Whether that has been recorded, too. Before that, the taker cannot have returned it."""
 
 
 class Session:
@@ -48,7 +50,7 @@ class Session:
 
     def forget_delivered(self) -> list[int]:
         """Let go of all rounds that have arrived, and return the numbers of their takes."""
-        numbers = [number for number, take in self.takes.items() if take.delivered]
+        numbers = [number for number, take in self.takes.items() if take.is_answered]
         for number in numbers:
             self.forget_take(number)
         return numbers

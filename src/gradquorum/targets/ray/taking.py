@@ -18,7 +18,7 @@ from gradquorum.daemon import Daemon
 from gradquorum.errors import GradQuorumError, ResourceExhaustedError, UnavailableError
 from gradquorum.specs import RoundSpec, SparseSpec
 from gradquorum.targets.interface import Merged
-from gradquorum.targets.ray.client import Client
+from gradquorum.targets.ray.client import Client, timeouts
 from gradquorum.targets.ray.records import Detached, Void
 from gradquorum.targets.ray.splitting import dense_shard, join, own
 from gradquorum.targets.waits import LongWait, TakeFuture, log_waiting, outcome_of, try_to_resolve
@@ -30,6 +30,19 @@ T = TypeVar("T")
 _LOOK_UP_SECONDS = 30.0
 
 
+class _Request:
+    """What a take asks for. If it has to be put in the queue again, its time does not begin anew."""
+
+    def __init__(self, num_required: int, timeout: float | None, exact: bool) -> None:
+        self.num_required = num_required
+        self._timeouts = timeouts(timeout)
+        self._exact = exact
+
+    def terms(self) -> tuple[int, float | None, bool]:
+        """Return the terms of the next attempt."""
+        return self.num_required, next(self._timeouts), self._exact
+
+
 class Taker:
     """The takes of one handle."""
 
@@ -37,8 +50,8 @@ class Taker:
         self._client = client
         self._number = number
         self._members = tuple(spec.members.values())
-        self._loops: dict[int, Any] = {}
-        """By take the event loop of the coroutine that waits for it, in case that is closed under it."""
+        self._loops: dict[int, tuple[Any, Merged | None]] = {}
+        """By take the event loop of the coroutine that waits for it, and its round, in case the loop is closed."""
         self._owed: dict[int, Any] = {}
         """Takes that are to be given back, with the `Merged` of those that may have been delivered: the coordinator may
         not answer now, or a second Ctrl-C cuts that off.
@@ -59,13 +72,11 @@ class Taker:
         self.reclaim()
         if merge is None and (kept := self._take_kept(build)):
             return kept[0]
-        client, take, merged = self._client, self._client.new_number(), None
-        terms = (num_required, timeout, exact)
-        both = _with_merged(build)
+        take, merged = self._client.new_number(), None
+        request, both = _Request(num_required, timeout, exact), _with_merged(build)
         try:
-            call = client.coordinator.take.remote
             while True:
-                received = self._receive(lambda seen: call(*self._take(seen, take), *terms), num_required, both, merge)
+                received = self._receive(take, request, both, merge)
                 assert received is not None  # nobody withdraws it
                 merged, result = received[0]
                 if self._deliver(take):
@@ -93,13 +104,14 @@ class Taker:
 
         return references, self.take(num_required, timeout, False, lambda detached: detached, merge)
 
-    def _take(self, seen: int, take: int) -> tuple[bytes, int, int, int]:
-        return self._client.token, seen, self._number, take
+    def _send(self, method: Any, seen: int, take: int, request: _Request) -> Any:
+        """Return a call of a method of the coordinator that puts a take in the queue."""
+        return method.remote(self._client.token, seen, self._number, take, *request.terms())
 
     def _receive(
         self,
-        call: Callable[[int], Any],
-        num_required: int,
+        take: int,
+        request: _Request,
         build: Callable[[Any], T],
         merge: Callable[[int, Detached], Any] | None = None,
         made: tuple[int, Any] | None = None,
@@ -116,7 +128,8 @@ class Taker:
                 client.check()
             (seen, first), made = made or (client.incarnation, None), None
             try:
-                answer = self._wait(call(seen) if first is None else first, num_required)
+                call = self._send(client.coordinator.take, seen, take, request) if first is None else first
+                answer = self._wait(call, request.num_required)
                 if type(answer) is Detached:
                     answer = (merge or self._merge)(seen, answer)
             except RayError as error:
@@ -167,7 +180,7 @@ class Taker:
             ) from error
         return Merged(members, detached.num_gradients, detached.step, detached.workers, detached.left_out)
 
-    def _deliver(self, take: int) -> bool:
+    def _deliver(self, take: int, *, may_be_cancelled: bool = False) -> bool:
         """Say that a round has arrived. If the coordinator was restarted, it may have heard so before that.
 
         Returns:
@@ -180,7 +193,7 @@ class Taker:
 
         client = self._client
         # Signals, and with them Ctrl-C, come to the main thread only.
-        final = threading.current_thread() is not threading.main_thread()
+        final = not may_be_cancelled and threading.current_thread() is not threading.main_thread()
         while True:
             seen = client.incarnation
             try:
@@ -242,10 +255,10 @@ class Taker:
 
     # Takes that nobody blocks on
 
-    def _queue(self, take: int, *terms: Any) -> None:
+    def _queue(self, take: int, request: _Request) -> None:
         """Put a take in the queue."""
         client = self._client
-        client.insist(lambda seen: client.coordinator.enqueue.remote(*self._take(seen, take), *terms))
+        client.insist(lambda seen: self._send(client.coordinator.enqueue, seen, take, request))
 
     def _withdraw(self, take: int) -> bool:
         """Take a take out of the queue; False if it has been decided already."""
@@ -258,7 +271,7 @@ class Taker:
     def _start(
         self,
         take: int,
-        terms: tuple[int, float | None, bool],
+        request: _Request,
         build: Callable[[Merged], T],
         on_result: Callable[[T], bool],
         on_error: Callable[[BaseException], object],
@@ -269,14 +282,11 @@ class Taker:
         # Now, not in the thread: whoever closes the round after this finds somebody who waits for what was decided.
         made = self._client.incarnation, coordinator.await_take.remote(self._client.token, take)
 
-        def call(seen: int) -> Any:
-            return coordinator.take.remote(*self._take(seen, take), *terms)  # again: the queue of before is gone
-
         def run() -> None:
             try:
-                result = self._receive(call, terms[0], build, made=made)
+                result = self._receive(take, request, build, made=made)
                 while result is not None and not on_result(result[0]):
-                    result = self._receive(call, terms[0], build)
+                    result = self._receive(take, request, build)
                 if result is None:
                     on_withdrawn()
             except BaseException as error:
@@ -290,7 +300,7 @@ class Taker:
     ) -> concurrent.futures.Future[T]:
         """Do the same as `take` without blocking; the round is delivered when the future is done."""
         self.reclaim()
-        take = self._client.new_number()
+        take, request = self._client.new_number(), _Request(num_required, timeout, exact)
         future: TakeFuture[T] = TakeFuture(lambda: self._withdraw(take))
         if kept := self._take_kept(build):
             future.set_result(kept[0])
@@ -304,8 +314,8 @@ class Taker:
             return True
 
         try:
-            self._queue(take, num_required, timeout, exact)
-            self._start(take, (num_required, timeout, exact), build, deliver, future.set_exception, future.end)
+            self._queue(take, request)
+            self._start(take, request, build, deliver, future.set_exception, future.end)
             future.is_handed_out = True
             return future
         except BaseException:
@@ -326,36 +336,52 @@ class Taker:
         if kept := self._take_kept(build):
             return kept[0]
         take, merged = self._client.new_number(), None
-        both, terms = _with_merged(build), (num_required, timeout, exact)
+        request, both = _Request(num_required, timeout, exact), _with_merged(build)
 
         def hand_over(result: tuple[Merged, T] | None, error: BaseException | None = None) -> bool:
             if not try_to_resolve(loop, arrived, result, error):
                 self._give_back(take)
             return True
 
-        self._loops[take] = loop
+        self._loops[take] = loop, None
         try:
-            self._queue(take, *terms)
+            self._queue(take, request)
             while True:
                 arrived = loop.create_future()
-                self._start(take, terms, both, hand_over, functools.partial(hand_over, None))
+                self._start(take, request, both, hand_over, functools.partial(hand_over, None))
                 received = await outcome_of(arrived)
                 merged, result = received
-                if self._deliver(take):
+                self._loops[take] = loop, merged
+                if await self._deliver_async(take, loop):
                     return result
         except BaseException:
-            self._owed[take] = merged
-            self._give_back(take)
+            if take in self._loops:  # else `reclaim` has given it back, and this is the garbage collector
+                self._owed[take] = merged
+                self._give_back(take)
             raise
         finally:
             self._loops.pop(take, None)
+
+    async def _deliver_async(self, take: int, loop: Any) -> bool:
+        """Do the same as `_deliver` in a thread: the answer comes when the round is saved."""
+        answered = loop.create_future()
+
+        def run() -> None:
+            try:
+                try_to_resolve(loop, answered, self._deliver(take, may_be_cancelled=True), None)
+            except BaseException as error:
+                try_to_resolve(loop, answered, None, error)
+
+        Daemon(run, "deliver").start()
+        return bool(await outcome_of(answered))
 
     def reclaim(self) -> None:
         """Give back what is owed, and the rounds of coroutines whose event loop was closed under them."""
         for take in tuple(self._owed):
             self._give_back(take)
-        for take, loop in tuple(self._loops.items()):
+        for take, (loop, merged) in tuple(self._loops.items()):
             if loop.is_closed():
+                self._owed[take] = merged
                 self._give_back(take)
                 self._loops.pop(take, None)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import contextlib
+import functools
 import threading
 import weakref
 from collections.abc import Callable, Mapping
@@ -18,11 +19,12 @@ from gradquorum.receipts import ApplyReceipt
 from gradquorum.specs import DenseSpec, RoundSpec
 from gradquorum.staleness import to_words
 from gradquorum.targets.interface import AbstractTarget, Merged, Terms
-from gradquorum.targets.ray.client import Client, client_for, drop
+from gradquorum.targets.ray.client import Client, client_for, drop, timeouts
 from gradquorum.targets.ray.records import Opened, Standing
 from gradquorum.targets.ray.sending import Sender
 from gradquorum.targets.ray.splitting import own
 from gradquorum.targets.ray.taking import Taker
+from gradquorum.targets.ray.unpickling import attach_unpickled
 from gradquorum.targets.ray.where import Target
 from gradquorum.validation import CheckedGradient, plain_sparse
 
@@ -31,14 +33,14 @@ __all__ = ["RayTarget", "open_on_ray"]
 T = TypeVar("T")
 
 
-def open_on_ray(target: Any, shared_name: str, spec: RoundSpec | None, create: bool) -> RayTarget:
+def open_on_ray(target: Any, shared_name: str, spec: RoundSpec | None, create: bool) -> Any:
     """Create a round on a Ray cluster, or attach to the one of that name.
 
     Args:
         target: a `gradquorum.ray.Target`, or "ray".
         shared_name: the round's.
         spec: None to attach to whatever it is.
-        create: whether a round of that spec is made if there is none.
+        create: whether a round of that spec is made if there is none; not for a handle that is unpickled.
 
     Raises:
         ClosedError: the round may not be made and is not there.
@@ -51,6 +53,11 @@ def open_on_ray(target: Any, shared_name: str, spec: RoundSpec | None, create: b
         target = Target()
     if spec is not None:
         to_words(spec.options.staleness)  # refuses a function of the user's, which the coordinator may not have
+    attach = functools.partial(_open, target, shared_name, spec, create)
+    return attach() if create else attach_unpickled(attach, target, shared_name)
+
+
+def _open(target: Target, shared_name: str, spec: RoundSpec | None, create: bool) -> RayTarget:
     try:
         client, number, opened = client_for(shared_name, spec, target, create)
     except LookupError:
@@ -159,8 +166,13 @@ class RayTarget(AbstractTarget):
     def wait_published(self, step: int, timeout: float | None) -> int:
         self._check_open()
         self._report()
+        client, left = self._client, timeouts(timeout)
+
+        def call(seen: int) -> Any:
+            return client.coordinator.ask.remote(client.token, seen, self._number, "wait_published", step, next(left))
+
         # With reports of losses: else the step might never come, as it waits for what is lost.
-        published: int = self._client.ask(self._number, "wait_published", step, timeout, on_void=self._report)
+        published: int = client.insist(call, on_void=self._report)
         return published
 
     def join(self, worker: int | str) -> bool:

@@ -1,0 +1,25 @@
+"""What becomes of a handle that Ray cannot wait for while it unpickles."""
+
+import threading
+
+import pytest
+
+import gradquorum as gq
+from gradquorum.targets.ray import unpickling
+
+
+def test_handle_that_fails_to_attach_later_says_why_when_it_is_used_and_counts_as_closed(monkeypatch):
+    lock, may_end = threading.RLock(), threading.Event()
+
+    def attach():
+        may_end.wait(60)
+        raise gq.ClosedError("no such round")
+
+    monkeypatch.setattr(unpickling, "_held_lock", lambda: lock)
+    monkeypatch.setattr(unpickling, "_WAIT_SECONDS", 0.0)
+    with lock:
+        acc = gq.SparseConditionalAccumulator("float32", target=unpickling.attach_unpickled(attach, "ray", "emb"))
+    may_end.set()
+    with pytest.raises(gq.ClosedError, match="no such round"):
+        acc.apply_grad([1], [[1.0]])
+    assert (acc.closed, acc.close()) == (True, 0)
