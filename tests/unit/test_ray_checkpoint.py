@@ -462,3 +462,21 @@ def test_event_loop_of_a_coroutine_goes_on_while_its_delivery_is_saved(run, mean
         assert (await cluster.ask("num_undelivered"), await cluster.ask("global_step")) == (0, 1)
 
     run(test)
+
+
+def test_round_is_not_given_back_if_its_coroutine_returns_it_while_another_thread_looks_for_closed_loops(run):
+    async def test(cluster):
+        taker, take = cluster.taker(), next(cluster._numbers)
+        await cluster.apply(1)
+        detached = await cluster.insist("take", cluster.number, take, 1, None, False)
+        assert await cluster.actor.deliver(TOKEN, take, False) is None
+
+        def has_just_returned():
+            del taker._loops[take]
+            return True
+
+        taker._loops[take] = SimpleNamespace(is_closed=has_just_returned), detached
+        await asyncio.to_thread(taker.reclaim)
+        assert (await cluster.ask("num_undelivered"), taker.num_kept) == (0, 0)
+
+    run(test)

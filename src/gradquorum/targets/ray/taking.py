@@ -377,13 +377,13 @@ class Taker:
 
     def reclaim(self) -> None:
         """Give back what is owed, and the rounds of coroutines whose event loop was closed under them."""
+        for take, (loop, _) in tuple(self._loops.items()):
+            # It may have returned meanwhile. Nothing is called after the first check, so no other thread comes between.
+            if loop.is_closed() and take in self._loops:
+                self._owed[take] = self._loops[take][1]
+                del self._loops[take]
         for take in tuple(self._owed):
             self._give_back(take)
-        for take, (loop, merged) in tuple(self._loops.items()):
-            if loop.is_closed():
-                self._owed[take] = merged
-                self._give_back(take)
-                self._loops.pop(take, None)
 
 
 def _with_merged(build: Callable[[Any], T]) -> Callable[[Any], tuple[Any, T]]:
