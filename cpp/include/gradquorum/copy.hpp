@@ -60,14 +60,15 @@ template <class Work>
 void fetch_during(const Spec& spec, const unsigned char* values, std::size_t bytes, Work&& work) {
   if (bytes < wake_copy_bytes) return work();
   constexpr std::size_t most = std::size_t{1} << 23;  // More would push the first ones out again.
-  std::atomic<bool> done{false};
+  alignas(64) std::atomic<bool> done{false};
   ThreadPool::run(ThreadPool::spare(spec.num_threads), 2, [&](std::size_t i) {
     if (i == 0) {
       work();
       done.store(true, std::memory_order_relaxed);
     } else {
+      const volatile unsigned char* const lines = values;  // Reading them is faster than asking for them.
       for (std::size_t at = 0; at < std::min(bytes, most) && !done.load(std::memory_order_relaxed); at += 64)
-        __builtin_prefetch(values + at, 0, 2);
+        static_cast<void>(lines[at]);
     }
   });
 }

@@ -218,6 +218,11 @@ GRADQUORUM_FN void fetch_row(RowAddress row, std::size_t bytes) {
   __builtin_prefetch(reinterpret_cast<const char*>(row + bytes - 1), 0, 3);
 }
 
+/// Asks for every other line, of memory that need not exist. In a long stretch the processor fetches the rest itself.
+GRADQUORUM_FN void fetch_pairs(RowAddress from, std::size_t bytes) {
+  for (std::size_t at = 0; at < bytes; at += 128) __builtin_prefetch(reinterpret_cast<const char*>(from + at), 0, 2);
+}
+
 /// What the sums of a group are divided by, to which so many rows belong.
 template <class A>
 GRADQUORUM_FN A divisor_of(const RowsTask& task, std::size_t group, std::size_t count) {
@@ -229,7 +234,7 @@ GRADQUORUM_FN A divisor_of(const RowsTask& task, std::size_t group, std::size_t 
 template <class A, int K>
 GRADQUORUM_FN void sum_short_rows(const RowsTask& task) {
   constexpr std::size_t bytes = K * sizeof(Wide<A>);
-  constexpr std::size_t ahead = std::min<std::size_t>(64, 4096 / bytes);
+  constexpr std::size_t ahead = 2048 / bytes;
   const std::size_t fetch_until = task.fetch && task.num_rows > ahead ? task.num_rows - ahead : 0;
   std::size_t i = 0;
   for (std::size_t group = 0; group < task.num_groups; ++group) {
@@ -257,6 +262,8 @@ GRADQUORUM_FN void sum_any_rows(const RowsTask& task) {
   const std::size_t fetched = std::min<std::size_t>(width * sizeof(S), 1024);
   const std::size_t ahead = std::max<std::size_t>(2, std::min<std::size_t>(64, 4096 / (fetched + 1)));
   const std::size_t fetch_until = task.fetch ? task.num_rows : 0;
+  constexpr bool by_eight = std::is_same_v<S, A> && !Weighted;  // Else it would cost more to compile than it gains.
+  const bool fetch_along = by_eight && fetched == 1024;         // Asking for long rows at once would hold up the sums.
   unsigned char* out = task.out;
   std::size_t first = 0;
   for (std::size_t group = 0; group < task.num_groups; ++group) {
@@ -265,12 +272,15 @@ GRADQUORUM_FN void sum_any_rows(const RowsTask& task) {
     const RowAddress* const rows = task.rows + first;
     const std::uint32_t* const weight_of = Weighted ? task.weight_of + first : nullptr;
     const std::size_t stop = std::min(first + ahead + count, fetch_until);
-    for (std::size_t i = first + ahead; i < stop; ++i) fetch_row(task.rows[i], fetched);
+    for (std::size_t i = first + ahead; i < stop && !fetch_along; ++i) fetch_row(task.rows[i], fetched);
     const A divisor = divisor_of<A>(task, group, count);
     std::size_t at = 0;
-    if constexpr (std::is_same_v<S, A> && !Weighted) {  // In all others it would cost more to compile than it gains.
-      for (; at + 8 * n <= width; at += 8 * n)
+    if constexpr (by_eight) {
+      for (; at + 8 * n <= width; at += 8 * n) {
+        for (std::size_t i = first + ahead; i < stop && fetch_along; ++i)
+          fetch_pairs(task.rows[i] + at * sizeof(S), 8 * sizeof(Wide<A>));
         sum_vectors<S, A, D, Weighted, 8>(task, rows, weight_of, count, at, divisor, out);
+      }
     }
     for (; at + 4 * n <= width; at += 4 * n)
       sum_vectors<S, A, D, Weighted, 4>(task, rows, weight_of, count, at, divisor, out);
@@ -367,6 +377,7 @@ GRADQUORUM_TARGET bool finite_run(const unsigned char* from, std::size_t count, 
 /// Copies around the caches; where to and how much are multiples of 64.
 GRADQUORUM_TARGET inline void stream_copy(unsigned char* to, const unsigned char* from, std::size_t bytes) {
   for (std::size_t i = 0; i < bytes; i += 64) {
+    if (i % 128 == 0) fetch_pairs(reinterpret_cast<RowAddress>(from) + i + 4096, 128);
     Wide<std::uint64_t> part[64 / GRADQUORUM_VECTOR];
     for (std::size_t k = 0; k < 64 / GRADQUORUM_VECTOR; ++k) read(from + i + k * GRADQUORUM_VECTOR, part[k]);
     for (std::size_t k = 0; k < 64 / GRADQUORUM_VECTOR; ++k) write(to + i + k * GRADQUORUM_VECTOR, part[k], true);

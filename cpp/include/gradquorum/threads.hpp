@@ -143,16 +143,31 @@ class ThreadPool {
   static constexpr std::size_t max_helpers = 255;
 
  private:
+  /// Pieces of a job that follow each other. Each thread begins with a share of its own and then helps with the others:
+  /// so it reads memory in one stretch, which the processor fetches ahead, and seldom counts where another one does.
+  struct alignas(64) Share {
+    std::atomic<std::size_t> next{0};  ///< Next piece; atomic.
+    std::size_t end = 0;               ///< Behind the last one.
+  };
+
+  /// Most shares of a job; further threads begin in the same ones.
+  static constexpr std::size_t max_shares = 16;
+
   /// One call of run(); lives on its caller's stack.
   struct Job {
-    Job(std::size_t count_in, std::size_t helpers_in, void (*call_in)(void*, std::size_t), void* self_in)
-        : count(count_in), helpers(helpers_in), call(call_in), self(self_in) {}
-    const std::size_t count;                ///< Number of pieces.
+    Job(std::size_t count, std::size_t helpers_in, void (*call_in)(void*, std::size_t), void* self_in)
+        : num_shares(std::min(helpers_in + 1, max_shares)), helpers(helpers_in), call(call_in), self(self_in) {
+      for (std::size_t s = 0; s < num_shares; ++s) {
+        shares[s].next.store(count * s / num_shares, std::memory_order_relaxed);
+        shares[s].end = count * (s + 1) / num_shares;
+      }
+    }
+    std::array<Share, max_shares> shares;   ///< All pieces.
+    const std::size_t num_shares;           ///< Those in use.
     const std::size_t helpers;              ///< Most helpers wanted.
     void (*const call)(void*, std::size_t); ///< Runs one piece.
     void* const self;                       ///< The task.
-    std::atomic<std::size_t> next{0};       ///< Next piece; atomic.
-    std::atomic<bool> failed{false};        ///< A piece has thrown; atomic.
+    std::atomic<bool> over{false};          ///< All pieces are begun, or one has thrown; atomic.
     std::exception_ptr error;               // Guarded by: the pool's mutex_ while helpers run
     std::size_t joined = 0;                 // Guarded by: the pool's mutex_
     std::atomic<std::size_t> active{0};     ///< Helpers at work; changed with the pool's mutex_ held.
@@ -189,19 +204,23 @@ class ThreadPool {
     return pool;
   }
 
-  /// Works on the job until no piece is left.
-  static std::exception_ptr work(Job& job) noexcept {
+  /// Works on the job until no piece is left, as its thread of that number; the caller's is 0.
+  static std::exception_ptr work(Job& job, std::size_t number) noexcept {
+    std::exception_ptr error;
     try {
-      while (!job.failed.load(std::memory_order_relaxed)) {
-        const std::size_t i = job.next.fetch_add(1, std::memory_order_relaxed);
-        if (i >= job.count) break;
-        job.call(job.self, i);
+      for (std::size_t s = 0; s < job.num_shares; ++s) {
+        Share& share = job.shares[(number + s) % job.num_shares];
+        while (!job.over.load(std::memory_order_relaxed)) {
+          const std::size_t i = share.next.fetch_add(1, std::memory_order_relaxed);
+          if (i >= share.end) break;
+          job.call(job.self, i);
+        }
       }
     } catch (...) {
-      job.failed.store(true, std::memory_order_relaxed);
-      return std::current_exception();
+      error = std::current_exception();
     }
-    return nullptr;
+    job.over.store(true, std::memory_order_relaxed);
+    return error;
   }
 
   /// Offers the job to the helpers, works on it, and waits for those that joined.
@@ -217,7 +236,7 @@ class ThreadPool {
       }
     }
     for (std::size_t i = 0; wake && i < job.helpers; ++i) wake_.notify_one();
-    std::exception_ptr error = work(job);
+    std::exception_ptr error = work(job, 0);
     std::unique_lock<std::mutex> lock(mutex_);
     for (Job** place = &jobs_; *place != nullptr; place = &(*place)->link) {
       if (*place == &job) {
@@ -249,7 +268,7 @@ class ThreadPool {
   /// A job that still wants helpers, or null. With mutex_ held.
   Job* wanting() noexcept {
     for (Job* job = jobs_; job != nullptr; job = job->link)
-      if (job->joined < job->helpers && job->next.load(std::memory_order_relaxed) < job->count) return job;
+      if (job->joined < job->helpers && !job->over.load(std::memory_order_relaxed)) return job;
     return nullptr;
   }
 
@@ -270,13 +289,13 @@ class ThreadPool {
       Job* job = nullptr;
       wake_.wait(lock, [&] { return stopped_ || (job = wanting()) != nullptr; });
       if (stopped_) return;
-      ++job->joined;
+      const std::size_t number = ++job->joined;
       ++job->active;
       lock.unlock();
       std::exception_ptr error;
       {
         const Working working(working_);
-        error = work(*job);
+        error = work(*job, number);
       }
       lock.lock();
       if (error && !job->error) job->error = std::move(error);
