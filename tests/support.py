@@ -224,8 +224,7 @@ def cut_off(call, entry, events=("call",)):
                 came.append(True)
                 raise KeyboardInterrupt
 
-    gc.collect()  # else what earlier tests left might be finalized in here, where Python drops an exception
-    gc.disable()
+    gc.disable()  # else what earlier tests left might be finalized in here, where Python drops an exception
     sys.setprofile(interrupt)
     try:
         call()

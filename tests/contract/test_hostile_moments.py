@@ -43,7 +43,7 @@ accepted, taken, until = 0, [], time.monotonic() + 1.5
 while nested <= 20 or time.monotonic() < until:
     accepted += bool(acc.apply_grad([0], row, local_step=None))
     taken.append(acc.take_grad(1))
-signal.signal(signal.SIGALRM, signal.SIG_IGN)
+signal.signal(signal.SIGALRM, lambda *_: None)  # with SIG_IGN Python complains of one that is on its way
 signal.setitimer(signal.ITIMER_REAL, 0)
 if acc.num_accumulated():
     taken.append(acc.take_grad(1))
