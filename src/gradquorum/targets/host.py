@@ -55,6 +55,7 @@ class RoundHost:
         self._names = tuple(spec.members)
         self._specs = tuple(spec.members.values())
         self._policy = spec.policy
+        self._defers = self._policy.defers
         self._reducer_specs = spec.reducer_specs()
         self._reducers: list[Any] = list(reducers) if reducers is not None else make_reducers(spec)
         self._compactor = compactor or Compactor(spec, self._reducers)
@@ -308,8 +309,10 @@ class RoundHost:
         try:
             members: list[Any] = []
             left_out: tuple[int, ...] = ()
-            for i, shape in enumerate(batch.forms):
-                blocks = [contribution.blocks[i] for contribution in contributions]
+            for shape in batch.forms:  # `enumerate` and a comprehension would take half as long as a small merge
+                i, blocks = len(members), []
+                for contribution in contributions:
+                    blocks.append(contribution.blocks[i])
                 if shape is None:
                     shape = _empty_shape(self._specs[i])
                     left_out += (i,)
@@ -323,7 +326,7 @@ class RoundHost:
             raise ResourceExhaustedError(
                 f"no memory for the result: {error or 'allocation failed'}; the round is kept whole for the next take"
             ) from error
-        if self._policy.defers:  # deferred gradients have come into the open round, and perhaps no apply follows
+        if self._defers:  # deferred gradients have come into the open round, and perhaps no apply follows
             self._compactor.look(self.round)
         workers = sort_workers(batch.workers) if batch.workers else ()
         return Merged(members, batch.num_gradients, batch.step, workers, left_out)

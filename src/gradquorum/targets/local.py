@@ -135,7 +135,7 @@ class LocalTarget(AbstractTarget):
         return self._host.apply_plain(self._handle, indices, values, terms)
 
     # Takes. From the moment a ticket exists until its result is returned, an exception leads to
-    # `abandon(ticket)`: one C call, so that no second signal can come between, after which the round keeps
+    # `abandoned.append`: one C call, so that no second signal can come between, after which the round keeps
     # what the ticket held. Nothing is called between `deliver` and `return`.
 
     def take(self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]) -> T:
@@ -143,7 +143,6 @@ class LocalTarget(AbstractTarget):
         round_ = host.round if self._made_at_fork == _num_forks else self._round
         if host.coroutines:
             _reclaim(host)
-        abandon = round_.abandoned.append
         ticket = Ticket(self._handle, num_required=num_required, exact=exact)
         try:
             round_.enqueue(ticket)
@@ -155,7 +154,7 @@ class LocalTarget(AbstractTarget):
             round_.deliver(ticket)
             return result
         except BaseException:
-            abandon(ticket)
+            round_.abandoned.append(ticket)
             settle(round_)
             raise
 
