@@ -3,7 +3,7 @@
 
 #include <cstring>
 
-#include "gradquorum/sample.hpp"
+#include "gradquorum/sketch.hpp"
 #include "gradquorum/tasks.hpp"
 #include "gradquorum/threads.hpp"
 

@@ -184,7 +184,7 @@ class SparseReducer {
       if (core.compacted) core.counts64 = copied(touched.data(), n * sizeof(std::int64_t));
       core.owned = copied(values.data(), num_bytes);
       core.values = core.owned.bytes();
-      core.sample = gq::IdSample::of(ordered, n);
+      core.sketch = gq::IdSketch::for_block(ordered, n);
     }
     if (!ascending) throw nb::value_error("indices: not ascending from 0 on");
     return out;

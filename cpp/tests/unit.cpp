@@ -198,22 +198,27 @@ void test_distinct_bytes() {
     for (const gq::Block& block : blocks) log.push_back(&block);
     const auto bytes = static_cast<double>(gq::distinct_bytes(spec, log.data(), log.size()));
     const double ratio = bytes / (12.0 * static_cast<double>(seen.size()));
-    CHECK(ratio > 0.88 && ratio < 1.12);
+    CHECK(ratio > 0.94 && ratio < 1.06);
     CHECK(rows > 100 || ratio == 1.0);
   }
 }
 
 void test_distinct_ids_whatever_the_salt() {
-  std::vector<std::int64_t> ids;
-  for (std::int64_t id = 0; id < 5000; ++id) ids.push_back(id);
   Random random(1);
-  for (int i = 0; i < 1000; ++i) {
-    gq::hash_salt = current_seed = random.bits();
-    const gq::IdSample sample = gq::IdSample::of(ids.data(), ids.size());
-    gq::DistinctSample distinct;
-    distinct.lower(sample.limit);
-    distinct.add(sample);
-    CHECK(distinct.estimate() > 4000 && distinct.estimate() < 6000);  // Eight standard deviations.
+  for (const std::size_t count : {std::size_t{300}, std::size_t{5000}, std::size_t{12000}, std::size_t{100000}}) {
+    for (unsigned shift = 0; shift <= 46; ++shift) {  // Ids in steps of a power of two are hard on a hash.
+      gq::hash_salt = current_seed = random.bits();
+      std::vector<std::int64_t> ids(count);
+      for (std::size_t i = 0; i < count; ++i) ids[i] = static_cast<std::int64_t>(i << shift);
+      gq::IdSketch whole = gq::IdSketch::blank(), front = gq::IdSketch::blank(), back = gq::IdSketch::blank();
+      whole.add(ids.data(), count);
+      const double ratio = whole.estimate() / static_cast<double>(count);
+      CHECK(ratio > 0.92 && ratio < 1.08);  // Five standard deviations.
+      front.add(ids.data(), count / 2);
+      back.add(ids.data() + count / 4, count - count / 4);
+      front.add(back);
+      CHECK(front.estimate() == whole.estimate());
+    }
   }
   gq::hash_salt = 0;
 }

@@ -13,7 +13,6 @@ import pytest
 
 import gradquorum as gq
 from gradquorum import background as background_module
-from gradquorum.rounds.records import Prefix
 from gradquorum.targets import background_take, local, waits
 from tests.support import TIMEOUT, Call, accept, available_engines, column, only_local, wait_for_waiters
 
@@ -379,9 +378,9 @@ def test_compaction_within_a_compaction_loses_no_gradient(make):
     ids, ones = np.arange(5000), np.ones((5000, 1), np.int64)
     nested = 0
 
-    def interrupt(frame, event, _):
+    def interrupt(frame, event, function):
         nonlocal nested
-        if event == "return" and frame.f_code is Prefix.__init__.__code__:
+        if event == "c_return" and function is threading.get_ident and frame.f_code.co_name == "begin_compaction":
             sys.setprofile(None)
             nested = sum(bool(acc.apply_grad(ids, ones, local_step=None)) for _ in range(20))
 

@@ -99,21 +99,21 @@ def test_memory_of_overlapping_rounds_is_at_most_three_times_the_distinct_rows_a
     assert acc.take_grad(60, timeout=0).num_gradients == 60
 
 
-def ids_of_least_hashes(number):
-    """Return the ids whose hashes in the native engine were the least there are, if it had no salt."""
-    first, second = (pow(factor, -1, 2**64) for factor in (0x9E3779B97F4A7C15, 0xD6E8FEB86659FD93))
-    hashes = np.arange(1, 3 * number, dtype=np.uint64) * np.uint64(second)
-    ids = ((hashes ^ (hashes >> np.uint64(32))) * np.uint64(first)).view(np.int64)
-    return np.sort(ids[ids >= 0][:number])
+def ids_that_look_like_many():
+    """Return 4096 ids that would fill all registers of the native engine's sketch, if its hash had no salt."""
+    ids = np.arange(4096 * 32, dtype=np.uint64).reshape(4096, 32) << 47  # hashes: some for each register
+    for factor in (0xD6E8FEB86659FD93, 0x9E3779B97F4A7C15, 1):
+        ids = (ids ^ (ids >> 32)) * np.uint64(pow(factor, -1, 2**64))
+    return np.sort(ids.min(axis=1).view(np.int64))
 
 
 def test_memory_is_bounded_when_ids_are_chosen_against_the_estimate_of_distinct_rows(make, growth):
     acc = make.sparse("float32", (None, 16))
-    ids, rows, most = ids_of_least_hashes(4000), np.ones((4000, 16), np.float32), 0
+    ids, rows, most = ids_that_look_like_many(), np.ones((4096, 16), np.float32), 0
     for _ in range(60):
         accept(acc, ids, rows)
         most = max(most, growth.bytes())
-    assert most <= MIB + 3 * 4000 * (16 * 4 + 8) + growth.slack
+    assert most <= MIB + 3 * 4096 * (16 * 4 + 8) + growth.slack
     assert acc.take_grad(60, timeout=0).num_gradients == 60
 
 

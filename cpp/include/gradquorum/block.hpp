@@ -11,7 +11,7 @@
 #include "gradquorum/dispatch.hpp"
 #include "gradquorum/dtype.hpp"
 #include "gradquorum/pool.hpp"
-#include "gradquorum/sample.hpp"
+#include "gradquorum/sketch.hpp"
 #include "gradquorum/sort.hpp"
 #include "gradquorum/threads.hpp"
 
@@ -28,7 +28,7 @@ struct Block {
   std::uint64_t num_gradients = 1;      ///< Gradients in it.
   Buffer ids;                           ///< int64 [num_rows], ascending, unique.
   Buffer owned;                         ///< The values, unless lent.
-  IdSample sample;                      ///< Of the ids.
+  IdSketch sketch;                      ///< Of the ids, if they are many.
   Buffer counts32;                      ///< uint32 [num_rows], gradients per row of a prefix, or
   Buffer counts64;                      ///< int64 [num_rows], if they might not fit.
   const unsigned char* values = nullptr; ///< dtype [num_rows, width].
@@ -39,7 +39,7 @@ struct Block {
 
   /// Bytes that the block keeps alive, lent ones included.
   std::size_t num_bytes() const {
-    return ids.size() + sample.hashes.size() + counts32.size() + counts64.size() + num_rows * width * item_bytes(dtype);
+    return ids.size() + sketch.num_bytes() + counts32.size() + counts64.size() + num_rows * width * item_bytes(dtype);
   }
 };
 
@@ -105,7 +105,7 @@ inline void order_block(const Spec& spec, const Gradient& gradient, Buffer ids, 
     block.num_rows = order_range(list, order);
     block.ids = Buffer(block.num_rows * sizeof(std::int64_t));
     std::memcpy(block.ids.bytes(), order.ids, block.ids.size());
-    block.sample = IdSample::of(order.ids, block.num_rows);
+    block.sketch = IdSketch::for_block(order.ids, block.num_rows);
   });
   const std::size_t distinct = block.num_rows;
   block.dtype = distinct == gradient.num_rows ? spec.storage : spec.accumulate;
@@ -130,9 +130,9 @@ inline Block make_block(const Spec& spec, const Gradient& gradient) {
   }
   block.num_rows = gradient.num_rows;
   block.ids = std::move(ids);
-  const auto sample = [&block] { block.sample = IdSample::of(block.ids.as<std::int64_t>(), block.num_rows); };
+  const auto sketch = [&block] { block.sketch = IdSketch::for_block(block.ids.as<std::int64_t>(), block.num_rows); };
   if (gradient.lender != nullptr) {
-    sample();
+    sketch();
     block.lender = gradient.lender;
     block.values = gradient.values;
     const std::size_t elements = bytes / item_bytes(spec.storage);
@@ -141,7 +141,7 @@ inline Block make_block(const Spec& spec, const Gradient& gradient) {
   }
   block.owned = Buffer(bytes);
   block.values = block.owned.bytes();
-  block.finite = copy_values(spec, gradient.values, block.owned.bytes(), bytes, gradient.check_finite, sample);
+  block.finite = copy_values(spec, gradient.values, block.owned.bytes(), bytes, gradient.check_finite, sketch);
   return block;
 }
 

@@ -10,7 +10,7 @@
 #include "gradquorum/block.hpp"
 #include "gradquorum/merge.hpp"
 #include "gradquorum/reduce.hpp"
-#include "gradquorum/sample.hpp"
+#include "gradquorum/sketch.hpp"
 
 namespace gradquorum {
 
@@ -56,23 +56,27 @@ inline Block compact_log(const Spec& spec, const Block* const* blocks, std::size
   out.ids = std::move(merged.ids);
   out.owned = std::move(merged.values);
   out.values = out.owned.bytes();
-  out.sample = IdSample::of(out.ids.as<std::int64_t>(), out.num_rows);
+  out.sketch = IdSketch::for_block(out.ids.as<std::int64_t>(), out.num_rows);
   return out;
 }
 
 /// Estimates the bytes of the distinct rows of a log: an id and a row each.
 inline std::size_t distinct_bytes(const Spec& spec, const Block* const* blocks, std::size_t num_blocks) {
-  DistinctSample sample;
+  IdSketch all = IdSketch::blank();
+  std::size_t least = 0;
+  std::size_t most = 0;
   std::size_t width = 0;
-  for (std::size_t b = 0; b < num_blocks; ++b) sample.lower(blocks[b]->sample.limit);
   for (std::size_t b = num_blocks; b-- > 0;) {
     const Block& block = *blocks[b];
     if (block.num_rows != 0) width = block.width;
-    if (block.num_rows >= IdSample::from_rows) sample.add(block.sample);
-    else sample.add(block.ids.as<std::int64_t>(), block.num_rows);
+    if (block.sketch.num_bytes() != 0) all.add(block.sketch);
+    else all.add(block.ids.as<std::int64_t>(), block.num_rows);
+    least = std::max(least, block.num_rows);
+    most += block.num_rows;
   }
+  const double distinct = std::clamp(all.estimate() + 0.5, static_cast<double>(least), static_cast<double>(most));
   const std::size_t row = checked_add(sizeof(std::int64_t), checked_mul(width, kept_bytes(spec)));
-  return checked_mul(sample.estimate(), row);
+  return checked_mul(static_cast<std::size_t>(distinct), row);
 }
 
 }  // namespace gradquorum

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -142,15 +141,13 @@ class Batch(Struct, eq=False):
         return replace(self, serial=serial)
 
 
-class Prefix:
+class Prefix(Struct, eq=False, weakref=True):
     """The part of a log that one thread is compacting. The work is given up when this object dies."""
 
-    __slots__ = ("__weakref__", "contributions", "serial", "thread")
-
-    def __init__(self, contributions: list[Contribution], serial: int) -> None:
-        self.contributions = contributions
-        self.serial = serial
-        self.thread = threading.get_ident()
+    contributions: list[Contribution]
+    num_bytes: int
+    serial: int
+    thread: int
 
 
 class Figures(NamedTuple):

@@ -252,7 +252,7 @@ class Round(Takes):
                 log = self._open.contributions
                 if self._is_compacting() or len(log) < 2 or self.log_bytes <= above_bytes:
                     return None
-                prefix = Prefix(list(log), self._serial)
+                prefix = Prefix(list(log), self._open.num_bytes, self._serial, threading.get_ident())
                 compaction = weakref.ref(prefix)
                 if version == self._version:
                     break
@@ -274,7 +274,6 @@ class Round(Takes):
         """Swap the merged prefix in, unless the round was detached meanwhile; None leaves the log as it is."""
         replaced = slice(0, len(prefix.contributions))
         replacement = () if merged is None else (merged,)
-        num_bytes = sum(contribution.num_bytes for contribution in prefix.contributions)
         line = max(compact_above_bytes, self._compact_from_bytes)
         with self._lock:
             # Commit. Nobody else has compacted meanwhile, so the log still begins with the prefix.
@@ -283,7 +282,7 @@ class Round(Takes):
                 self.compact_above_bytes = line
                 if merged is not None:
                     self._open.contributions[replaced] = replacement
-                    self._open.num_bytes += merged.num_bytes - num_bytes
+                    self._open.num_bytes += merged.num_bytes - prefix.num_bytes
             self._compaction = None
             self.budget.look_again()
 

@@ -106,8 +106,7 @@ class Compactor:
         """
         contributions, members = prefix.contributions, range(len(self._reducers))
         logs = [[contribution.blocks[i] for contribution in contributions] for i in members]
-        held_bytes = sum(contribution.num_bytes for contribution in contributions)
-        num_bytes = held_bytes + CONTRIBUTION_BYTES * (len(contributions) - 1)  # as `Round.log_bytes`
+        num_bytes = prefix.num_bytes + CONTRIBUTION_BYTES * (len(contributions) - 1)  # as `Round.log_bytes`
         blocks, distinct = self._merged_logs(logs, num_bytes, self._growth if growth is None else growth)
         line = self._growth * distinct
         if blocks is None:
@@ -118,7 +117,7 @@ class Compactor:
             sum(block.num_bytes for block in blocks),
             num_gradients=sum(contribution.num_gradients for contribution in contributions),
         )
-        return merged if growth is None or merged.num_bytes < held_bytes else None, line
+        return merged if growth is None or merged.num_bytes < prefix.num_bytes else None, line
 
     def _merged_logs(
         self, logs: Sequence[list[Any]], num_bytes: int, growth: float
@@ -127,7 +126,9 @@ class Compactor:
 
         No blocks if the logs, of so many bytes together, are not so many times as large as those.
         """
-        distinct = sum(reducer.distinct_bytes(log) for reducer, log in zip(self._reducers, logs, strict=True))
+        distinct = 0
+        for i, log in enumerate(logs):
+            distinct += self._reducers[i].distinct_bytes(log)
         if num_bytes <= growth * distinct:
             return None, distinct
         return tuple(reducer.compact(log) for reducer, log in zip(self._reducers, logs, strict=True)), distinct

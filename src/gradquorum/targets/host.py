@@ -185,7 +185,7 @@ class RoundHost:
             return None
         del block, contribution
         if self._compacts and self.round.log_bytes > self.round.compact_above_bytes:
-            self._compactor.look(self.round)
+            self._compactor.compact_large(self.round)
         return receipt
 
     def _offer(
