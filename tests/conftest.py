@@ -5,6 +5,7 @@ further target adds one line here and every contract test runs over it. The proc
 so that tests can look into it, or cut off its merges; what others reach it by is all the same.
 """
 
+import gc
 import itertools
 import signal
 import sys
@@ -115,8 +116,19 @@ def pytest_collection_modifyitems(config, items):
     wanted = config.getoption("--slow") or config.getoption("--require-all") or "slow" in config.option.markexpr
     if not wanted:
         slow = [item for item in items if item.get_closest_marker("slow")]
-        items[:] = [item for item in items if item not in slow]
+        items[:] = [item for item in items if not item.get_closest_marker("slow")]
         config.hook.pytest_deselected(items=slow)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtestloop():
+    """Spare each collection of garbage the walk through thousands of tests and all modules."""
+    gc.collect()
+    gc.freeze()
+    try:
+        return (yield)
+    finally:
+        gc.unfreeze()
 
 
 def _skip_to_failure(config, report):
