@@ -6,6 +6,7 @@ import logging
 import sys
 import time
 import warnings
+import weakref
 from typing import Any, Self, TypeVar, cast
 
 from gradquorum.arrays import MAX_INT64, as_integer
@@ -57,6 +58,8 @@ class AbstractAccumulator(Taking[R], Keeping):
         self._name = name.rsplit("/", 1)[-1]
         self._target: AbstractTarget = open_target(spec, shared_name, target)
         self._warned_stale = False
+        self._newest_workers: weakref.WeakValueDictionary[int | str, Any] = weakref.WeakValueDictionary()
+        """What `worker` has returned last for each name."""
         self._needs_worker = spec.options.needs_worker
         self._weight_dtypes = [dtype for dtype in spec.weight_dtypes() if dtype is not None]
 

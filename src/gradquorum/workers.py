@@ -47,6 +47,7 @@ class AbstractWorker:
         self._step = accumulator.published_step
         self._has_begun = False
         self._sequence = accumulator.last_sequence(name) + 1
+        accumulator._newest_workers[name] = self
 
     @property
     def name(self) -> int | str:
@@ -75,9 +76,15 @@ class AbstractWorker:
         return self._step
 
     def leave(self) -> None:
-        """Leave the round. A take that cannot be satisfied without this worker ends. Leaving twice does nothing."""
+        """Leave the round. A take that cannot be satisfied without this worker ends. Leaving twice does nothing.
+
+        If the same accumulator object has since given out another handle of this name, which is still in use, only this
+        handle ends: a worker that was replaced does not take its successor along.
+        """
         if self._live:
-            self._accumulator._target.leave(self._name)
+            newest = self._accumulator._newest_workers.get(self._name, self)
+            if newest is self or not newest._live:
+                self._accumulator._target.leave(self._name)
             self._live = False  # last: what Ctrl-C has cut off is finished by the next one
 
     def _check_live(self) -> None:

@@ -198,6 +198,32 @@ def test_worker_that_leaves_twice_does_not_take_its_successor_along(acc):
     assert acc.num_workers == 1
 
 
+def test_worker_that_was_replaced_does_not_take_its_successor_along(acc):
+    slow, other = acc.worker("a"), acc.worker("b")
+    successor = acc.worker("a")
+    take = acc.submit_take(2)
+    slow.leave()
+    assert acc.num_workers == 2
+    with pytest.raises(gq.ClosedError):
+        slow.begin()
+    for worker in (successor, other):
+        worker.apply_grad([0], [[1.0]])
+    assert take.result(TIMEOUT).workers == ("a", "b")
+    successor.leave()
+    assert acc.num_workers == 1
+
+
+def test_worker_leaves_if_its_successor_was_dropped_or_has_left(acc):
+    with acc.worker("a"):
+        acc.worker("a")
+    assert acc.num_workers == 0
+    with acc.worker("a") as first:
+        successor = acc.worker("a")
+        successor.leave()
+        first.apply_grad([0], [[1.0]])  # which makes it live again
+    assert acc.num_workers == 0
+
+
 def test_worker_that_comes_back_and_leaves_again_is_not_said_to_have_left_for_the_old_reason(acc):
     acc.worker("a")
     round_of(acc).leave("a", "has lost its connection")  # as servers say of a process that died
