@@ -131,7 +131,10 @@ class SparseReducer {
 
   std::size_t distinct_bytes(nb::handle blocks) const {
     const SparseLog log(blocks);
-    const Unlocked unlocked;
+    std::size_t bytes = 0;  // Of ids that have to be hashed; a sketch takes as long as a few dozen.
+    for (std::size_t b = 0; b < log.size(); ++b)
+      bytes += log.data()[b]->sketch.num_bytes() != 0 ? 512 : log.data()[b]->ids.size();
+    const UnlockedFor unlocked(bytes);
     return gq::distinct_bytes(bound_.spec, log.data(), log.size());
   }
 

@@ -253,8 +253,9 @@ GRADQUORUM_FN void sum_short_rows(const RowsTask& task) {
   }
 }
 
-/// Adds up the groups of a task, whatever the width of its rows.
-template <class S, class A, class D, bool Weighted>
+/// Adds up the groups of a task, whatever the width of its rows. With FetchAlong, later rows are asked for bit by bit:
+/// to ask for long ones at once holds up the sums.
+template <class S, class A, class D, bool Weighted, bool FetchAlong = false>
 GRADQUORUM_FN void sum_any_rows(const RowsTask& task) {
   constexpr std::size_t n = lanes<A>;
   const std::size_t width = task.width;
@@ -262,8 +263,6 @@ GRADQUORUM_FN void sum_any_rows(const RowsTask& task) {
   const std::size_t fetched = std::min<std::size_t>(width * sizeof(S), 1024);
   const std::size_t ahead = std::max<std::size_t>(2, std::min<std::size_t>(64, 4096 / (fetched + 1)));
   const std::size_t fetch_until = task.fetch ? task.num_rows : 0;
-  constexpr bool by_eight = std::is_same_v<S, A> && !Weighted;  // Else it would cost more to compile than it gains.
-  const bool fetch_along = by_eight && fetched == 1024;         // Asking for long rows at once would hold up the sums.
   unsigned char* out = task.out;
   std::size_t first = 0;
   for (std::size_t group = 0; group < task.num_groups; ++group) {
@@ -272,13 +271,14 @@ GRADQUORUM_FN void sum_any_rows(const RowsTask& task) {
     const RowAddress* const rows = task.rows + first;
     const std::uint32_t* const weight_of = Weighted ? task.weight_of + first : nullptr;
     const std::size_t stop = std::min(first + ahead + count, fetch_until);
-    for (std::size_t i = first + ahead; i < stop && !fetch_along; ++i) fetch_row(task.rows[i], fetched);
+    if constexpr (!FetchAlong)
+      for (std::size_t i = first + ahead; i < stop; ++i) fetch_row(task.rows[i], fetched);
     const A divisor = divisor_of<A>(task, group, count);
     std::size_t at = 0;
-    if constexpr (by_eight) {
+    if constexpr (std::is_same_v<S, A> && !Weighted) {  // In all others it would cost more to compile than it gains.
       for (; at + 8 * n <= width; at += 8 * n) {
-        for (std::size_t i = first + ahead; i < stop && fetch_along; ++i)
-          fetch_pairs(task.rows[i] + at * sizeof(S), 8 * sizeof(Wide<A>));
+        if constexpr (FetchAlong)
+          for (std::size_t i = first + ahead; i < stop; ++i) fetch_pairs(task.rows[i] + at * sizeof(S), 8 * n * sizeof(S));
         sum_vectors<S, A, D, Weighted, 8>(task, rows, weight_of, count, at, divisor, out);
       }
     }
@@ -300,7 +300,9 @@ GRADQUORUM_TARGET void sum_rows(const RowsTask task) {
       case 2 * lanes<A>: sum_short_rows<A, 2>(task); break;
       case 4 * lanes<A>: sum_short_rows<A, 4>(task); break;
       case 8 * lanes<A>: sum_short_rows<A, 8>(task); break;
-      default: sum_any_rows<S, A, D, Weighted>(task);
+      default:
+        if (task.width >= 256) sum_any_rows<S, A, D, Weighted, true>(task);
+        else sum_any_rows<S, A, D, Weighted>(task);
     }
   } else {
     sum_any_rows<S, A, D, Weighted>(task);
