@@ -33,6 +33,8 @@ FLOORS = {
 }
 GOAL = 2.0
 """For the best other rival, where its floor is lower."""
+TF_GOAL = 10.0
+"""The same for TensorFlow's op."""
 LEND_FLOOR = 3.0
 LEND_CASES = ("small", "large", "many", "wide")
 MOST_COPY_FLOORS = 1.3
@@ -155,9 +157,10 @@ def floors_of(measured: Measured, complete: bool) -> list[Floor]:
         return Floor(f"{name}: {what}", got, bound, samples=samples or [], **other)
 
     tf_floor, best_floor = FLOORS[name]
+    tf_goal = TF_GOAL if tf_floor < TF_GOAL else None
     goal = GOAL if best_floor < GOAL else None
     floors = [
-        floor("TF op / ours", measured.copy.get(rivals.TENSORFLOW), tf_floor),
+        floor("TF op / ours", measured.copy.get(rivals.TENSORFLOW), tf_floor, goal=tf_goal),
         floor(f"best other ({best}) / ours", measured.copy[best], best_floor, goal=goal, judged=complete),
     ]
     if name in LEND_CASES:
