@@ -129,6 +129,19 @@ void test_concurrent_callers() {
   CHECK(total == 600 * 36 * 37 / 2);
 }
 
+void test_each_piece_runs_once_whatever_the_number_of_threads() {
+  for (std::size_t num_threads = 1; num_threads <= 20; ++num_threads) {  // More than a job has shares.
+    for (std::size_t count = 0; count <= 40; ++count) {
+      std::vector<int> runs(count);
+      gq::ThreadPool::run(num_threads, count, [&](std::size_t k) {
+        ++runs.at(k);
+        std::this_thread::yield();
+      });
+      CHECK(runs == std::vector<int>(count, 1));
+    }
+  }
+}
+
 void test_exceptions_reach_the_caller() {
   for (int i = 0; i < 50; ++i) {
     bool threw = false;
@@ -185,6 +198,7 @@ void test_jobs_that_wake_nobody_are_done_all_the_same() {
 
 int main() {
   test_concurrent_callers();
+  test_each_piece_runs_once_whatever_the_number_of_threads();
   test_exceptions_reach_the_caller();
   test_spare_threads_are_those_that_no_job_uses();
   test_jobs_that_wake_nobody_are_done_all_the_same();

@@ -85,9 +85,9 @@ void test_large_logs() {
 }
 
 /// Gradients so large that threads share their copy, or fetch them while they are ordered, and that their sums are
-/// streamed; with rows that can be streamed, and rows that cannot.
+/// streamed; with rows that can be streamed, and rows that cannot, short and long.
 void test_large_gradients() {
-  for (const std::size_t width : {std::size_t{64}, std::size_t{67}}) {
+  for (const std::size_t width : {std::size_t{64}, std::size_t{67}, std::size_t{256}, std::size_t{301}}) {
     current_seed = width;
     Random random(width);
     gq::Spec spec;
