@@ -54,7 +54,7 @@ def doctor() -> None:
         raise Exit(1)
 
 
-def _merge(engine: Any = None, target: str = "local") -> bytes:
+def _merge(engine: Any, target: str = "local") -> bytes:
     """Merge two gradients, large enough for shared memory, and return the bits of the result."""
     rng = np.random.default_rng(0)
     with gq.SparseConditionalAccumulator("float32", (None, 64), engine=engine, target=target) as acc:
@@ -76,7 +76,7 @@ def _check_processes() -> str:
     if sys.platform != "linux":
         return "not on this system: they need Linux"
     with gq.Server() as server:
-        if _merge(target=server.address) != _merge():
+        if _merge(gq.engine_name, server.address) != _merge(gq.engine_name):  # by name: no warning that it is slow
             raise RuntimeError("a server gives another result")
     return "a server answers, and shares memory"
 
