@@ -199,8 +199,25 @@ void test_distinct_bytes() {
     const auto bytes = static_cast<double>(gq::distinct_bytes(spec, log.data(), log.size()));
     const double ratio = bytes / (12.0 * static_cast<double>(seen.size()));
     CHECK(ratio > 0.94 && ratio < 1.06);
-    CHECK(rows > 100 || ratio == 1.0);
+    CHECK(seen.size() > gq::IdSet::capacity || ratio == 1.0);
   }
+}
+
+void test_few_ids_are_counted_exactly_whatever_the_salt() {
+  constexpr std::size_t capacity = gq::IdSet::capacity;
+  Random random(1);
+  for (unsigned shift = 0; shift <= 50; ++shift) {
+    gq::hash_salt = current_seed = random.bits();
+    std::vector<std::int64_t> ids(4 * capacity);  // More than its table has places.
+    for (std::size_t i = 0; i < ids.size(); ++i) ids[i] = static_cast<std::int64_t>(i << shift);
+    ids[1] = std::numeric_limits<std::int64_t>::max();
+    gq::IdSet set;
+    CHECK(set.add(ids.data(), 100) && set.size() == 100);
+    for (int again = 0; again < 2; ++again) CHECK(set.add(ids.data(), capacity) && set.size() == capacity);
+    CHECK(!set.add(ids.data() + capacity, 1));
+    CHECK(!gq::IdSet().add(ids.data(), ids.size()));
+  }
+  gq::hash_salt = 0;
 }
 
 void test_distinct_ids_whatever_the_salt() {
@@ -361,6 +378,7 @@ int main() {
   test_large_gradients();
   test_finite_is_judged_after_repeats();
   test_distinct_bytes();
+  test_few_ids_are_counted_exactly_whatever_the_salt();
   test_distinct_ids_whatever_the_salt();
   test_dense();
   test_packed();

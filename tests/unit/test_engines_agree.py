@@ -142,15 +142,16 @@ def test_finite_when_asked_for_expect_what_the_reference_says(kernels, dtype, ac
             assert (got.finite, got.lent) == (want.finite, want.lent)
 
 
-def test_distinct_bytes_when_few_or_many_expect_close():
+def test_distinct_bytes_when_few_expect_exact_and_when_many_expect_close():
     spec = ReducerSpec(np.dtype("f4"), np.dtype("f4"), "MEAN")
     native, reference = NATIVE.sparse_reducer(spec), REFERENCE.sparse_reducer(spec)
     rng = np.random.default_rng(0)
-    for n in (1, 500, 10_000, 200_000):
+    close = 0.1  # six standard deviations: each process has hashes of its own
+    for n, error in ((1, 0.0), (500, 0.0), (2047, 0.0), (2300, close), (10_000, close), (200_000, close)):
         gradients = [(rng.integers(0, n, n), np.ones((n, 2), "f4"), 1.0) for _ in range(3)]
         got = native.distinct_bytes(make_blocks(native, gradients, rng, False))
         want = reference.distinct_bytes(make_blocks(reference, gradients, rng, False))
-        assert abs(got - want) <= 0.1 * want  # six standard deviations: each process has hashes of its own
+        assert abs(got - want) <= error * want
     dense = NATIVE.dense_reducer(spec)
     assert dense.distinct_bytes([dense.block(None), dense.block(np.ones((3, 4), "f4"))]) == 48
 

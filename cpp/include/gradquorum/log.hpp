@@ -60,23 +60,35 @@ inline Block compact_log(const Spec& spec, const Block* const* blocks, std::size
   return out;
 }
 
-/// Estimates the bytes of the distinct rows of a log: an id and a row each.
-inline std::size_t distinct_bytes(const Spec& spec, const Block* const* blocks, std::size_t num_blocks) {
-  IdSketch all = IdSketch::blank();
+/// The number of distinct ids of a log: exact up to IdSet::capacity, else an estimate.
+inline std::size_t distinct_rows(const Block* const* blocks, std::size_t num_blocks) {
   std::size_t least = 0;
   std::size_t most = 0;
-  std::size_t width = 0;
-  for (std::size_t b = num_blocks; b-- > 0;) {
+  for (std::size_t b = 0; b < num_blocks; ++b) {
+    least = std::max(least, blocks[b]->num_rows);
+    most += blocks[b]->num_rows;
+  }
+  if (least <= IdSet::capacity) {
+    IdSet few;
+    const auto fits = [&few](const Block* block) { return few.add(block->ids.as<std::int64_t>(), block->num_rows); };
+    if (std::all_of(blocks, blocks + num_blocks, fits)) return few.size();
+  }
+  IdSketch all = IdSketch::blank();
+  for (std::size_t b = 0; b < num_blocks; ++b) {
     const Block& block = *blocks[b];
-    if (block.num_rows != 0) width = block.width;
     if (block.sketch.num_bytes() != 0) all.add(block.sketch);
     else all.add(block.ids.as<std::int64_t>(), block.num_rows);
-    least = std::max(least, block.num_rows);
-    most += block.num_rows;
   }
-  const double distinct = std::clamp(all.estimate() + 0.5, static_cast<double>(least), static_cast<double>(most));
+  return static_cast<std::size_t>(std::clamp(all.estimate() + 0.5, static_cast<double>(least), static_cast<double>(most)));
+}
+
+/// The bytes of the distinct rows of a log: an id and a row each.
+inline std::size_t distinct_bytes(const Spec& spec, const Block* const* blocks, std::size_t num_blocks) {
+  std::size_t width = 0;
+  for (std::size_t b = num_blocks; b-- > 0;)
+    if (blocks[b]->num_rows != 0) width = blocks[b]->width;
   const std::size_t row = checked_add(sizeof(std::int64_t), checked_mul(width, kept_bytes(spec)));
-  return checked_mul(static_cast<std::size_t>(distinct), row);
+  return checked_mul(distinct_rows(blocks, num_blocks), row);
 }
 
 }  // namespace gradquorum

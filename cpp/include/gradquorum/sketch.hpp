@@ -1,4 +1,4 @@
-/// Estimates how many distinct ids a log holds, from sketches that each block makes of its own ids once.
+/// How many distinct ids a log holds: few are counted, many estimated from sketches that each block makes once.
 #pragma once
 
 #include <algorithm>
@@ -21,6 +21,42 @@ inline std::uint64_t hash_id(std::int64_t id, std::uint64_t salt) {
   hash = (hash ^ (hash >> 32)) * 0xd6e8feb86659fd93ull;
   return hash ^ (hash >> 32);
 }
+
+/// A set of few ids, none of them negative.
+class IdSet {
+ public:
+  /// Most ids that it holds: those of the largest block without a sketch.
+  static constexpr std::size_t capacity = 2047;
+
+  /// Throws std::bad_alloc.
+  IdSet() : table_(num_places * sizeof(std::uint64_t)) { std::memset(table_.bytes(), 0, table_.size()); }
+
+  /// Takes ids in; false if they have become too many, and it is of no more use.
+  bool add(const std::int64_t* ids, std::size_t count) {
+    std::uint64_t* const table = table_.as<std::uint64_t>();
+    const std::uint64_t salt = hash_salt;
+    std::size_t size = size_;
+    for (std::size_t i = 0; i < count && size <= capacity; ++i) {
+      const std::uint64_t key = ~static_cast<std::uint64_t>(ids[i]);
+      std::size_t at = hash_id(ids[i], salt) % num_places;
+      // One comparison for both ends of the search: a free place, or the same id.
+      while (std::min(table[at], table[at] ^ key) != 0) at = (at + 1) % num_places;
+      size += table[at] == 0;
+      table[at] = key;
+    }
+    size_ = size;
+    return size <= capacity;
+  }
+
+  /// How many it holds.
+  std::size_t size() const { return size_; }
+
+ private:
+  static constexpr std::size_t num_places = 2 * (capacity + 1);
+
+  Buffer table_;  ///< uint64 [num_places], open addressing: the complement of an id, or 0.
+  std::size_t size_ = 0;
+};
 
 /// A HyperLogLog: the leading bits of a hash choose a register, which keeps the highest place of a lowest set bit.
 /// The sketch of a union is the maximum of the registers. The standard error is 1.6 %, and less for few ids.
