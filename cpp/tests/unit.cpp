@@ -100,6 +100,23 @@ void test_large_gradients() {
   }
 }
 
+/// Threads share a merge by ranges, and one has to fit the cache. Equal sizes are the rule, and hardest to sample.
+void test_ranges_are_of_similar_size() {
+  const gq::Spec spec;
+  constexpr std::size_t shapes[][2] = {{2, 65536}, {8, 16384}, {32, 4096}, {128, 1024}, {100, 1500}, {512, 256}};
+  for (const auto& [num_blocks, num_rows] : shapes) {
+    Random random(current_seed = num_blocks);
+    std::vector<gq::Block> blocks;
+    for (std::size_t b = 0; b < num_blocks; ++b)
+      blocks.push_back(block_of(spec, random_offer(random, spec, num_rows, 1, IdKind::ascending), 1, false));
+    std::vector<const gq::Block*> log;
+    for (const gq::Block& block : blocks) log.push_back(&block);
+    const gq::Partition partition(spec, log.data(), log.size(), 1);
+    for (std::size_t r = 0; r < partition.num_ranges(); ++r)
+      CHECK(partition.rows_before(r + 1) - partition.rows_before(r) <= 3 * gq::range_rows);
+  }
+}
+
 void test_edges() {
   gq::Spec spec;
   const gq::Block nothing = block_of(spec, Offer{}, 4, false);
@@ -372,6 +389,7 @@ void test_pool() {
 }  // namespace
 
 int main() {
+  test_ranges_are_of_similar_size();
   test_edges();
   test_random_logs();
   test_large_logs();

@@ -9,6 +9,7 @@
 
 #include "gradquorum/block.hpp"
 #include "gradquorum/pool.hpp"
+#include "gradquorum/sketch.hpp"
 #include "gradquorum/sort.hpp"
 #include "gradquorum/threads.hpp"
 
@@ -19,6 +20,9 @@ inline constexpr std::size_t range_rows = 8192;
 
 /// Rows that each block should have in a range, on average: finding them there takes as long as ordering several.
 inline constexpr std::size_t span_rows = 16;
+
+/// Ids that are looked at for each range to choose their borders.
+inline constexpr std::size_t samples_per_range = 8;
 
 /// The blocks of a log that have rows, and ranges of ids that cut each of them.
 class Partition {
@@ -108,6 +112,23 @@ class Partition {
     return span;
   }
 
+  /// The ids of so many rows, no more than there are: int64 [size], in order. The rows of all blocks are cut into equal
+  /// stretches, and each gives one from anywhere in it. At fixed steps, blocks of one size would all give the same quantiles.
+  Buffer sorted_sample(std::size_t size) const {
+    Buffer sample(size * sizeof(std::int64_t));
+    std::int64_t* const ids = sample.as<std::int64_t>();
+    const std::size_t stretch = num_rows_ / size;
+    const Span* span = spans();
+    std::size_t before = 0;  // Rows before that span.
+    for (std::size_t i = 0; i < size; ++i) {
+      const std::size_t row = i * stretch + hash_id(static_cast<std::int64_t>(i), 0) % stretch;
+      for (; row >= before + span->count; ++span) before += span->count;
+      ids[i] = span->ids[row - before];
+    }
+    std::sort(ids, ids + size);
+    return sample;
+  }
+
   /// Chooses the borders from a sample, and finds them in every block.
   void cut(std::size_t num_threads) {
     num_ranges_ = std::min({num_rows_ / range_rows, num_rows_ / num_spans_ / span_rows, std::size_t{1} << 14});
@@ -115,16 +136,7 @@ class Partition {
       num_ranges_ = 1;
       return;
     }
-    const std::size_t step = num_rows_ / (num_ranges_ * 8);
-    Buffer sample(checked_mul(num_rows_ / step + 1, sizeof(std::int64_t)));
-    std::int64_t* const ids = sample.as<std::int64_t>();
-    std::size_t size = 0;
-    std::size_t next = step / 2;  // Counted through all blocks, so that small ones have their share.
-    for (std::size_t b = 0; b < num_spans_; ++b) {
-      for (; next < spans()[b].count; next += step) ids[size++] = spans()[b].ids[next];
-      next -= spans()[b].count;
-    }
-    std::sort(ids, ids + size);
+    const Buffer sample = sorted_sample(num_ranges_ * samples_per_range);
     begins_ = Buffer(checked_mul(checked_mul(num_ranges_, num_spans_), sizeof(std::size_t)));
     before_ = Buffer((num_ranges_ + 1) * sizeof(std::size_t));
     std::size_t* const before = before_.as<std::size_t>();
@@ -132,7 +144,7 @@ class Partition {
       std::size_t sum = 0;
       for (std::size_t b = 0; b < num_spans_; ++b) {
         const Span& span = spans()[b];
-        const std::int64_t border = ids[r * size / num_ranges_];
+        const std::int64_t border = sample.as<std::int64_t>()[r * samples_per_range];
         const std::int64_t* const at = std::lower_bound(span.ids, span.ids + span.count, border);
         begins(r)[b] = r == 0 ? 0 : static_cast<std::size_t>(at - span.ids);
         sum += begins(r)[b];
