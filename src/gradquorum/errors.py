@@ -7,6 +7,7 @@ processes.
 from __future__ import annotations
 
 import concurrent.futures
+import sys
 from typing import ClassVar
 
 __all__ = [
@@ -161,3 +162,11 @@ class UnavailableError(GradQuorumError, ConnectionError):
 
 class StaleGradientWarning(UserWarning):
     """A gradient was dropped as stale: its `local_step` was 0, the default, or its worker never called `begin`."""
+
+
+def level_of_caller() -> int:
+    """Return how many frames above the function that asks the library was called: what `warnings.warn` takes."""
+    level, frame = 1, sys._getframe(1)
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("gradquorum."):
+        level, frame = level + 1, frame.f_back
+    return level

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import sys
 import time
 import warnings
 import weakref
@@ -17,6 +16,7 @@ from gradquorum.errors import (
     InvalidArgumentError,
     StaleGradientWarning,
     UnavailableError,
+    level_of_caller,
 )
 from gradquorum.keeping import Keeping
 from gradquorum.receipts import ApplyReceipt, ApplyStatus
@@ -138,7 +138,7 @@ class AbstractAccumulator(Taking[R], Keeping):
             f"{gradient} was dropped as stale: the round is at step {receipt.step}. {advice} This is said once for "
             "each accumulator.",
             StaleGradientWarning,
-            stacklevel=_level_of_caller(),
+            stacklevel=level_of_caller(),
         )
 
     # Public
@@ -338,14 +338,6 @@ class AbstractAccumulator(Taking[R], Keeping):
         except UnavailableError:
             state = "its server is gone"
         return f"<{self._name} {self._spec.summary()}: {state}>"
-
-
-def _level_of_caller() -> int:
-    """Return how many frames above the function that asks the library was called: what `warnings.warn` takes."""
-    level, frame = 1, sys._getframe(1)
-    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("gradquorum."):
-        level, frame = level + 1, frame.f_back
-    return level
 
 
 def make_options(arguments: dict[str, Any]) -> Options:

@@ -41,6 +41,7 @@ with warnings.catch_warnings(record=True) as caught:
         if number == 0:
             assert [w.category for w in caught] == [RuntimeWarning], caught
             assert "without its native engine" in str(caught[0].message)
+            assert caught[0].filename == "<string>", caught[0]  # the line of the program, not one of the library
 assert len(caught) == 1, caught
 """
 

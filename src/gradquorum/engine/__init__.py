@@ -7,7 +7,7 @@ import warnings
 
 from gradquorum.engine.interface import AbstractEngine, ReducerSpec
 from gradquorum.engine.reference import ReferenceEngine
-from gradquorum.errors import InvalidArgumentError
+from gradquorum.errors import InvalidArgumentError, level_of_caller
 
 __all__ = [
     "TENSOR_MEMORY",
@@ -88,5 +88,5 @@ def _warn_if_slow() -> None:
         "engine, which gives the same results far more slowly. Install it again with a compiler (pip install "
         "--force-reinstall --no-cache-dir), or ask for engine='reference' to silence this.",
         RuntimeWarning,
-        stacklevel=2,
+        stacklevel=level_of_caller(),
     )
