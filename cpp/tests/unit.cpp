@@ -100,6 +100,28 @@ void test_large_gradients() {
   }
 }
 
+/// More than the caches keep, in many gradients: the last copies are streamed, and rows are fetched in bursts.
+void test_many_gradients_beyond_the_caches() {
+  for (const std::size_t width : {std::size_t{64}, std::size_t{101}}) {
+    Random random(current_seed = width);
+    gq::Spec spec;
+    spec.reduction = gq::Reduction::mean;
+    spec.num_threads = 3;
+    const std::size_t num_rows = gq::cache_bytes / 32 / (width * sizeof(float)) + 1;
+    std::vector<Offer> offers;
+    std::vector<gq::Block> blocks;
+    for (int b = 0; b < 44; ++b) {
+      offers.push_back(random_offer(random, spec, num_rows, width, IdKind::ascending));
+      blocks.push_back(block_of(spec, offers.back(), width, false));
+    }
+    CHECK(gq::streaming_pays(blocks.back().owned.size()));
+    std::vector<const gq::Block*> log;
+    for (const gq::Block& block : blocks) log.push_back(&block);
+    CHECK(gq::Partition(spec, log.data(), log.size(), width).num_rows() * width * sizeof(float) >= gq::cache_bytes);
+    check_merged(spec, gq::merge_log(spec, log.data(), log.size(), width, 44), model_of(spec, offers, width), width);
+  }
+}
+
 /// Threads share a merge by ranges, and one has to fit the cache. Equal sizes are the rule, and hardest to sample.
 void test_ranges_are_of_similar_size() {
   const gq::Spec spec;
@@ -107,8 +129,12 @@ void test_ranges_are_of_similar_size() {
   for (const auto& [num_blocks, num_rows] : shapes) {
     Random random(current_seed = num_blocks);
     std::vector<gq::Block> blocks;
-    for (std::size_t b = 0; b < num_blocks; ++b)
-      blocks.push_back(block_of(spec, random_offer(random, spec, num_rows, 1, IdKind::ascending), 1, false));
+    for (std::size_t b = 0; b < num_blocks; ++b) {
+      Offer offer;
+      for (std::size_t i = 0; i < num_rows; ++i) offer.ids.push_back(static_cast<std::int64_t>(1000 * i + random.below(1000)));
+      offer.values.resize(num_rows * sizeof(float));
+      blocks.push_back(block_of(spec, offer, 1, false));
+    }
     std::vector<const gq::Block*> log;
     for (const gq::Block& block : blocks) log.push_back(&block);
     const gq::Partition partition(spec, log.data(), log.size(), 1);
@@ -389,6 +415,7 @@ void test_pool() {
 }  // namespace
 
 int main() {
+  test_many_gradients_beyond_the_caches();
   test_ranges_are_of_similar_size();
   test_edges();
   test_random_logs();

@@ -9,6 +9,7 @@
 
 #include "gradquorum/dispatch.hpp"
 #include "gradquorum/dtype.hpp"
+#include "gradquorum/pool.hpp"
 #include "gradquorum/threads.hpp"
 
 namespace gradquorum {
@@ -21,12 +22,19 @@ inline constexpr std::size_t short_piece_bytes = piece_bytes / 4;
 inline constexpr std::size_t fetch_bytes = std::size_t{1} << 19;
 /// From this many bytes on, results are written around the caches.
 inline constexpr std::size_t stream_bytes = std::size_t{1} << 22;
+/// About what the caches keep of a log.
+inline constexpr std::size_t cache_bytes = std::size_t{1} << 24;
 /// From this many bytes on, work on a result is spread over threads.
 inline constexpr std::size_t spread_bytes = std::size_t{1} << 20;
 /// From this many bytes on, copying a gradient is spread over helpers that are awake and have nothing to do, ...
 inline constexpr std::size_t spread_copy_bytes = std::size_t{1} << 19;
 /// ... and from here on they are woken for it.
 inline constexpr std::size_t wake_copy_bytes = std::size_t{1} << 21;
+
+/// True if a copy would not stay in the caches until it is merged: it is large, or much is held beside it.
+inline bool streaming_pays(std::size_t bytes) {
+  return bytes >= stream_bytes || (bytes >= short_piece_bytes && MemoryPool::instance().stats().live_bytes >= cache_bytes);
+}
 
 /// Copies, and if asked looks for infinities and NaN; true if there is none. Calls `beside` once, if possible while
 /// other threads copy, and throws what that throws.
@@ -35,7 +43,7 @@ bool copy_values(const Spec& spec, const unsigned char* from, unsigned char* to,
                  Beside&& beside) {
   const std::size_t pieces = std::max<std::size_t>(1, (bytes + short_piece_bytes - 1) / short_piece_bytes);
   const bool aligned = reinterpret_cast<std::uintptr_t>(to) % 64 == 0;  // Others' memory need not be.
-  const bool stream = aligned && bytes >= stream_bytes && !check;
+  const bool stream = aligned && !check && streaming_pays(bytes);
   std::atomic<bool> finite{true};
   ThreadPool::run(bytes >= spread_copy_bytes ? ThreadPool::spare(spec.num_threads) : 1, pieces, [&](std::size_t i) {
     if (i == 0) beside();

@@ -213,7 +213,13 @@ GRADQUORUM_FN void sum_element(const RowsTask& task, const RowAddress* rows, con
 }
 
 /// Asks for the lines of the first bytes of a row that will be read soon. A row need not begin where a line does.
-GRADQUORUM_FN void fetch_row(RowAddress row, std::size_t bytes) {
+GRADQUORUM_FN void fetch_row(RowAddress row, std::size_t bytes, Fetch fetch) {
+  if (fetch == Fetch::bursts) {
+    const RowAddress last = row + bytes - 1;
+    if (last % burst_bytes < bytes)
+      for (std::size_t at = 0; at < burst_bytes; at += 64)
+        __builtin_prefetch(reinterpret_cast<const char*>(last - last % burst_bytes + at), 0, 2);
+  }
   for (std::size_t at = 0; at < bytes; at += 64) __builtin_prefetch(reinterpret_cast<const char*>(row + at), 0, 3);
   __builtin_prefetch(reinterpret_cast<const char*>(row + bytes - 1), 0, 3);
 }
@@ -231,25 +237,35 @@ GRADQUORUM_FN A divisor_of(const RowsTask& task, std::size_t group, std::size_t 
 }
 
 /// Adds up the groups of a task whose rows are K vectors wide: they stay in registers, and no loop goes along them.
-template <class A, int K>
-GRADQUORUM_FN void sum_short_rows(const RowsTask& task) {
+template <class A, int K, Fetch F>
+GRADQUORUM_FN void sum_short_rows_fetching(const RowsTask& task) {
   constexpr std::size_t bytes = K * sizeof(Wide<A>);
   constexpr std::size_t ahead = 2048 / bytes;
-  const std::size_t fetch_until = task.fetch && task.num_rows > ahead ? task.num_rows - ahead : 0;
+  const std::size_t fetch_until = F != Fetch::nothing && task.num_rows > ahead ? task.num_rows - ahead : 0;
   std::size_t i = 0;
   for (std::size_t group = 0; group < task.num_groups; ++group) {
     const std::size_t end = task.ends[group] - task.skipped;
     const std::size_t count = end - i;
     Pack<A, K> sums;
-    if (i < fetch_until) fetch_row(task.rows[i + ahead], bytes);
+    if (i < fetch_until) fetch_row(task.rows[i + ahead], bytes, F);
     add_pack<A, A, false, true>(task.rows[i], 0, A{}, sums);
     while (++i < end) {
-      if (i < fetch_until) fetch_row(task.rows[i + ahead], bytes);
+      if (i < fetch_until) fetch_row(task.rows[i + ahead], bytes, F);
       add_pack<A, A, false, false>(task.rows[i], 0, A{}, sums);
     }
     const A divisor = divisor_of<A>(task, group, count);
     if (divisor != A{1}) divide_pack(sums, divisor);
     store_pack<A, A>(task.out + group * bytes, sums, task.stream);
+  }
+}
+
+/// The same, as the task says: to ask at each row would show in so short a loop.
+template <class A, int K>
+GRADQUORUM_FN void sum_short_rows(const RowsTask& task) {
+  switch (task.fetch) {
+    case Fetch::nothing: return sum_short_rows_fetching<A, K, Fetch::nothing>(task);
+    case Fetch::rows: return sum_short_rows_fetching<A, K, Fetch::rows>(task);
+    case Fetch::bursts: return sum_short_rows_fetching<A, K, Fetch::bursts>(task);
   }
 }
 
@@ -262,7 +278,7 @@ GRADQUORUM_FN void sum_any_rows(const RowsTask& task) {
   const std::size_t out_bytes = width * sizeof(D);
   const std::size_t fetched = std::min<std::size_t>(width * sizeof(S), 1024);
   const std::size_t ahead = std::max<std::size_t>(2, std::min<std::size_t>(64, 4096 / (fetched + 1)));
-  const std::size_t fetch_until = task.fetch ? task.num_rows : 0;
+  const std::size_t fetch_until = task.fetch != Fetch::nothing ? task.num_rows : 0;
   unsigned char* out = task.out;
   std::size_t first = 0;
   for (std::size_t group = 0; group < task.num_groups; ++group) {
@@ -272,7 +288,7 @@ GRADQUORUM_FN void sum_any_rows(const RowsTask& task) {
     const std::uint32_t* const weight_of = Weighted ? task.weight_of + first : nullptr;
     const std::size_t stop = std::min(first + ahead + count, fetch_until);
     if constexpr (!FetchAlong)
-      for (std::size_t i = first + ahead; i < stop; ++i) fetch_row(task.rows[i], fetched);
+      for (std::size_t i = first + ahead; i < stop; ++i) fetch_row(task.rows[i], fetched, task.fetch);
     const A divisor = divisor_of<A>(task, group, count);
     std::size_t at = 0;
     if constexpr (std::is_same_v<S, A> && !Weighted) {  // In all others it would cost more to compile than it gains.

@@ -121,6 +121,14 @@ class Merger {
     return std::max<std::size_t>(16, piece_bytes / (row_bytes_ + 2 * sizeof(std::int64_t)));
   }
 
+  /// Bursts are for short rows that come from memory, out of more blocks than the processor's own fetching follows.
+  Fetch what_to_fetch() const {
+    const std::size_t bytes = partition_.num_rows() * row_bytes_;
+    if (bytes < fetch_bytes) return Fetch::nothing;
+    const bool short_rows = row_bytes_ >= 128 && row_bytes_ < burst_bytes;  // Still shorter ones do not wait for memory.
+    return short_rows && bytes >= cache_bytes && partition_.num_spans() >= 32 ? Fetch::bursts : Fetch::rows;
+  }
+
   /// Scratch memory of a range.
   Ordered part(std::size_t r) const {
     const std::size_t before = partition_.rows_before(r);
@@ -224,7 +232,7 @@ class Merger {
     task.denominator = options_.denominator;
     task.width = options_.width;
     task.out = out.values.bytes() + row * row_bytes_;
-    task.fetch = partition_.num_rows() * row_bytes_ >= fetch_bytes;
+    task.fetch = what_to_fetch();
     task.stream = stream_;
     const bool keep = options_.result == spec_.accumulate;
     if (!range.summed) {

@@ -109,7 +109,7 @@ class IdSketch {
     std::uint64_t sum = 0;  // Of 2^-register, in units of 2^-51: all of them together fit.
     std::uint16_t zeros = 0;
     for (std::size_t i = 0; i < num_registers; ++i) sum += (std::uint64_t{1} << 51) >> registers[i];
-    for (std::size_t i = 0; i < num_registers; ++i) zeros += registers[i] == 0;
+    for (std::size_t i = 0; i < num_registers; ++i) zeros = static_cast<std::uint16_t>(zeros + (registers[i] == 0));
     if (zeros == num_registers) return 0.0;
     constexpr double m = num_registers;
     constexpr double alpha = 0.7213475204444817;  // 1 / (2 ln 2)

@@ -18,6 +18,16 @@ namespace gradquorum {
 using RowAddress = std::uintptr_t;
 inline constexpr RowAddress accumulated_tag = 1;
 
+/// Memory gives so many bytes that follow each other much faster at once than a short row at a time.
+inline constexpr std::size_t burst_bytes = 1024;
+
+/// What is asked of memory ahead of its use.
+enum class Fetch {
+  nothing,  ///< The rows are in the caches.
+  rows,     ///< Each row.
+  bursts,   ///< Each row, and with the first that reaches into an aligned burst all of that.
+};
+
 /// What sums are divided by.
 struct Denominator {
   bool by_touched = false;  ///< For each row the number of gradients that touched it, or else
@@ -37,7 +47,7 @@ struct RowsTask {
   Denominator denominator;                     ///< What the sums are divided by.
   std::size_t width = 0;                       ///< Elements per row.
   unsigned char* out = nullptr;                ///< Result rows, one after the other.
-  bool fetch = true;                           ///< Ask for rows ahead: they are too many to be in the caches.
+  Fetch fetch = Fetch::rows;                   ///< What is asked for ahead.
   bool stream = false;                         ///< Write around the caches; rows must be multiples of 32 bytes.
 };
 
