@@ -97,7 +97,7 @@ def parameter_server(case: Case, stack: ExitStack) -> Crew:
     Raises:
         TimeoutError: they did not start.
     """
-    with contextlib.suppress(TimeoutError, EOFError):
+    with contextlib.suppress(EOFError):
         return _start_parameter_server(case, stack)
     return _start_parameter_server(case, stack)  # another process had taken one of its ports
 

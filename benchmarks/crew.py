@@ -18,8 +18,6 @@ Prepare = Callable[..., tuple[Callable[[], Any], Callable[[], Any]]]
 
 def _work(connection: Connection, prepare: Prepare, arguments: Sequence[Any]) -> None:
     job, after = prepare(*arguments)
-    job()  # warm
-    after()
     connection.send("ready")
     while (count := connection.recv()) is not None:
         seconds = []
@@ -41,6 +39,7 @@ class Crew:
         try:
             for _, connection in self._members:
                 receive(connection)
+            self.turn(1)  # warms up
         except BaseException:
             self.end()
             raise
@@ -51,7 +50,7 @@ class Crew:
         for connection in taking_part:
             connection.send(count)
         seconds = [receive(connection) for connection in taking_part]
-        for connection in taking_part:
+        for connection in taking_part:  # one by one: of two that empty the same accumulator, one would wait for ever
             connection.send("all done")
             receive(connection)
         return seconds
