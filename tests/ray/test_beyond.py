@@ -1,6 +1,7 @@
 """What only Ray has: pipelines, results that stay in parts, workers watched by their calls."""
 
 import gc
+import os
 import time
 import weakref
 
@@ -97,7 +98,9 @@ def test_pipeline_names_what_a_void_round_lost_once(ray_cluster, make, actors):
     with gqr.Pipeline(acc, 4) as pipeline:
         first = [pipeline.submit_apply([1], [[1.0]], worker=1, sequence=sequence) for sequence in range(3)]
         assert all(future.result(TIMEOUT) for future in first)
-        ray_cluster.kill(coordinator, no_restart=False)
+        process = look_into(coordinator, lambda self: os.getpid())
+        ray_cluster.kill(coordinator, no_restart=False)  # which returns before it is dead
+        wait_until(lambda: not os.path.exists(f"/proc/{process}"), "its death")
         second = [pipeline.submit_apply([1], [[1.0]], worker=1, sequence=sequence) for sequence in (3, 4)]
         errors = [future.exception(2 * TIMEOUT) for future in second]
         named = [error.resend for error in errors if error is not None]
