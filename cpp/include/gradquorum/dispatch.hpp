@@ -24,6 +24,7 @@
 #define GRADQUORUM_VECTOR 16
 #include "gradquorum/kernels.hpp"
 #include "gradquorum/kernels_ids.hpp"
+#include "gradquorum/kernels_rows.hpp"
 #include "gradquorum/kernels_thin.hpp"
 #undef GRADQUORUM_ISA
 #undef GRADQUORUM_TARGET
@@ -35,6 +36,7 @@
 #define GRADQUORUM_VECTOR 32
 #include "gradquorum/kernels.hpp"
 #include "gradquorum/kernels_ids.hpp"
+#include "gradquorum/kernels_rows.hpp"
 #include "gradquorum/kernels_thin.hpp"
 #undef GRADQUORUM_ISA
 #undef GRADQUORUM_TARGET

@@ -1,4 +1,5 @@
-// The inner loops over values. Included by dispatch.hpp, and only there, once for each instruction set, with
+// Vectors, and the inner loops over runs of values.
+// Included by dispatch.hpp, and only there, once for each instruction set, with
 //   GRADQUORUM_ISA      name of the namespace
 //   GRADQUORUM_TARGET   attribute of every function
 //   GRADQUORUM_VECTOR   bytes of a vector
@@ -119,215 +120,6 @@ GRADQUORUM_FN void store(unsigned char* to, const Wide<A>& from, bool stream) {
   }
 }
 
-/// Reads a vector of one row, multiplied by `weight` if Weighted.
-template <class S, class A, bool Weighted>
-GRADQUORUM_FN void load_part(RowAddress row, std::size_t at, A weight, Wide<A>& to) {
-  const unsigned char* const base = reinterpret_cast<const unsigned char*>(row & ~accumulated_tag);
-  if (std::is_same_v<S, A> || (row & accumulated_tag) != 0) load<A, A>(base + at * sizeof(A), to);
-  else load<S, A>(base + at * sizeof(S), to);
-  if constexpr (Weighted) to *= weight;
-  (void)weight;
-}
-
-/// Weight of the j-th row of a group.
-template <class A, bool Weighted>
-GRADQUORUM_FN A weight_at(const RowsTask& task, const std::uint32_t* weight_of, std::size_t j) {
-  if constexpr (Weighted) return static_cast<A>(task.weights[weight_of[j]]);
-  else return A{};
-}
-
-/// K full vectors side by side. A chain and not an array, which would live in memory.
-template <class A, int K>
-struct Pack {
-  Wide<A> head;
-  Pack<A, K - 1> tail;
-};
-template <class A>
-struct Pack<A, 1> {
-  Wide<A> head;
-};
-
-/// Adds a pack of one row to the sums, or starts them with it if First.
-template <class S, class A, bool Weighted, bool First, int K>
-GRADQUORUM_FN void add_pack(RowAddress row, std::size_t at, A weight, Pack<A, K>& sums) {
-  Wide<A> part;
-  load_part<S, A, Weighted>(row, at, weight, part);
-  if constexpr (First) sums.head = part;
-  else sums.head += part;
-  if constexpr (K > 1) add_pack<S, A, Weighted, First>(row, at + lanes<A>, weight, sums.tail);
-}
-
-/// Divides all vectors of a pack.
-template <class A, int K>
-GRADQUORUM_FN void divide_pack(Pack<A, K>& sums, A divisor) {
-  sums.head /= divisor;
-  if constexpr (K > 1) divide_pack(sums.tail, divisor);
-}
-
-/// Writes a pack as D.
-template <class A, class D, int K>
-GRADQUORUM_FN void store_pack(unsigned char* to, const Pack<A, K>& sums, bool stream) {
-  store<A, D>(to, sums.head, stream);
-  if constexpr (K > 1) store_pack<A, D>(to + lanes<A> * sizeof(D), sums.tail, stream);
-}
-
-/// Adds up K vectors of each of `count` rows, divides, and writes the result.
-template <class S, class A, class D, bool Weighted, int K>
-GRADQUORUM_FN void sum_vectors(const RowsTask& task, const RowAddress* rows, const std::uint32_t* weight_of,
-                               std::size_t count, std::size_t at, A divisor, unsigned char* out) {
-  Pack<A, K> sums;
-  add_pack<S, A, Weighted, true>(rows[0], at, weight_at<A, Weighted>(task, weight_of, 0), sums);
-  for (std::size_t j = 1; j < count; ++j)
-    add_pack<S, A, Weighted, false>(rows[j], at, weight_at<A, Weighted>(task, weight_of, j), sums);
-  if (divisor != A{1}) divide_pack(sums, divisor);
-  store_pack<A, D>(out + at * sizeof(D), sums, task.stream);
-}
-
-/// One element of a row in the accumulate type.
-template <class S, class A>
-GRADQUORUM_FN A element(RowAddress row, std::size_t at) {
-  const unsigned char* const base = reinterpret_cast<const unsigned char*>(row & ~accumulated_tag);
-  if (std::is_same_v<S, A> || (row & accumulated_tag) != 0) {
-    A value;
-    read(base + at * sizeof(A), value);
-    return value;
-  }
-  S value;
-  read(base + at * sizeof(S), value);
-  return widen<S, A>(value);
-}
-
-/// The same as sum_vectors for one element.
-template <class S, class A, class D, bool Weighted>
-GRADQUORUM_FN void sum_element(const RowsTask& task, const RowAddress* rows, const std::uint32_t* weight_of,
-                               std::size_t count, std::size_t at, A divisor, unsigned char* out) {
-  A sum{};
-  for (std::size_t j = 0; j < count; ++j) {
-    A value = element<S, A>(rows[j], at);
-    if constexpr (Weighted) value *= weight_at<A, Weighted>(task, weight_of, j);
-    sum = j == 0 ? value : static_cast<A>(sum + value);
-  }
-  if (divisor != A{1}) sum /= divisor;
-  const D result = narrow<A, D>(sum);
-  std::memcpy(out + at * sizeof(D), &result, sizeof(D));
-}
-
-/// Asks for the lines of the first bytes of a row that will be read soon. A row need not begin where a line does.
-GRADQUORUM_FN void fetch_row(RowAddress row, std::size_t bytes, Fetch fetch) {
-  if (fetch == Fetch::bursts) {
-    const RowAddress last = row + bytes - 1;
-    if (last % burst_bytes < bytes)
-      for (std::size_t at = 0; at < burst_bytes; at += 64)
-        __builtin_prefetch(reinterpret_cast<const char*>(last - last % burst_bytes + at), 0, 2);
-  }
-  for (std::size_t at = 0; at < bytes; at += 64) __builtin_prefetch(reinterpret_cast<const char*>(row + at), 0, 3);
-  __builtin_prefetch(reinterpret_cast<const char*>(row + bytes - 1), 0, 3);
-}
-
-/// Asks for every other line, of memory that need not exist. In a long stretch the processor fetches the rest itself.
-GRADQUORUM_FN void fetch_pairs(RowAddress from, std::size_t bytes) {
-  for (std::size_t at = 0; at < bytes; at += 128) __builtin_prefetch(reinterpret_cast<const char*>(from + at), 0, 2);
-}
-
-/// What the sums of a group are divided by, to which so many rows belong.
-template <class A>
-GRADQUORUM_FN A divisor_of(const RowsTask& task, std::size_t group, std::size_t count) {
-  if (!task.denominator.by_touched) return static_cast<A>(task.denominator.number);
-  return static_cast<A>(task.touched != nullptr ? task.touched[group] : static_cast<std::int64_t>(count));
-}
-
-/// Adds up the groups of a task whose rows are K vectors wide: they stay in registers, and no loop goes along them.
-template <class A, int K, Fetch F>
-GRADQUORUM_FN void sum_short_rows_fetching(const RowsTask& task) {
-  constexpr std::size_t bytes = K * sizeof(Wide<A>);
-  constexpr std::size_t ahead = 2048 / bytes;
-  const std::size_t fetch_until = F != Fetch::nothing && task.num_rows > ahead ? task.num_rows - ahead : 0;
-  std::size_t i = 0;
-  for (std::size_t group = 0; group < task.num_groups; ++group) {
-    const std::size_t end = task.ends[group] - task.skipped;
-    const std::size_t count = end - i;
-    Pack<A, K> sums;
-    if (i < fetch_until) fetch_row(task.rows[i + ahead], bytes, F);
-    add_pack<A, A, false, true>(task.rows[i], 0, A{}, sums);
-    while (++i < end) {
-      if (i < fetch_until) fetch_row(task.rows[i + ahead], bytes, F);
-      add_pack<A, A, false, false>(task.rows[i], 0, A{}, sums);
-    }
-    const A divisor = divisor_of<A>(task, group, count);
-    if (divisor != A{1}) divide_pack(sums, divisor);
-    store_pack<A, A>(task.out + group * bytes, sums, task.stream);
-  }
-}
-
-/// The same, as the task says: to ask at each row would show in so short a loop.
-template <class A, int K>
-GRADQUORUM_FN void sum_short_rows(const RowsTask& task) {
-  switch (task.fetch) {
-    case Fetch::nothing: return sum_short_rows_fetching<A, K, Fetch::nothing>(task);
-    case Fetch::rows: return sum_short_rows_fetching<A, K, Fetch::rows>(task);
-    case Fetch::bursts: return sum_short_rows_fetching<A, K, Fetch::bursts>(task);
-  }
-}
-
-/// Adds up the groups of a task, whatever the width of its rows. With FetchAlong, later rows are asked for bit by bit:
-/// to ask for long ones at once holds up the sums.
-template <class S, class A, class D, bool Weighted, bool FetchAlong = false>
-GRADQUORUM_FN void sum_any_rows(const RowsTask& task) {
-  constexpr std::size_t n = lanes<A>;
-  const std::size_t width = task.width;
-  const std::size_t out_bytes = width * sizeof(D);
-  const std::size_t fetched = std::min<std::size_t>(width * sizeof(S), 1024);
-  const std::size_t ahead = std::max<std::size_t>(2, std::min<std::size_t>(64, 4096 / (fetched + 1)));
-  const std::size_t fetch_until = task.fetch != Fetch::nothing ? task.num_rows : 0;
-  unsigned char* out = task.out;
-  std::size_t first = 0;
-  for (std::size_t group = 0; group < task.num_groups; ++group) {
-    const std::size_t end = task.ends[group] - task.skipped;
-    const std::size_t count = end - first;
-    const RowAddress* const rows = task.rows + first;
-    const std::uint32_t* const weight_of = Weighted ? task.weight_of + first : nullptr;
-    const std::size_t stop = std::min(first + ahead + count, fetch_until);
-    if constexpr (!FetchAlong)
-      for (std::size_t i = first + ahead; i < stop; ++i) fetch_row(task.rows[i], fetched, task.fetch);
-    const A divisor = divisor_of<A>(task, group, count);
-    std::size_t at = 0;
-    if constexpr (std::is_same_v<S, A> && !Weighted) {  // In all others it would cost more to compile than it gains.
-      for (; at + 8 * n <= width; at += 8 * n) {
-        if constexpr (FetchAlong)
-          for (std::size_t i = first + ahead; i < stop; ++i) fetch_pairs(task.rows[i] + at * sizeof(S), 8 * n * sizeof(S));
-        sum_vectors<S, A, D, Weighted, 8>(task, rows, weight_of, count, at, divisor, out);
-      }
-    }
-    for (; at + 4 * n <= width; at += 4 * n)
-      sum_vectors<S, A, D, Weighted, 4>(task, rows, weight_of, count, at, divisor, out);
-    for (; at + n <= width; at += n)
-      sum_vectors<S, A, D, Weighted, 1>(task, rows, weight_of, count, at, divisor, out);
-    for (; at < width; ++at) sum_element<S, A, D, Weighted>(task, rows, weight_of, count, at, divisor, out);
-    first += count;
-    out += out_bytes;
-  }
-}
-
-/// Adds up the groups of a task. It comes by value: a store of a vector might change what a reference refers to.
-template <class S, class A, class D, bool Weighted>
-GRADQUORUM_TARGET void sum_rows(const RowsTask task) {
-  if constexpr (std::is_same_v<S, float> && std::is_same_v<A, float> && !Weighted) {  // The usual embeddings.
-    switch (task.width) {
-      case 2 * lanes<A>: sum_short_rows<A, 2>(task); break;
-      case 4 * lanes<A>: sum_short_rows<A, 4>(task); break;
-      case 8 * lanes<A>: sum_short_rows<A, 8>(task); break;
-      default:
-        if (task.width >= 256) sum_any_rows<S, A, D, Weighted, true>(task);
-        else sum_any_rows<S, A, D, Weighted>(task);
-    }
-  } else {
-    sum_any_rows<S, A, D, Weighted>(task);
-  }
-#if defined(__x86_64__)
-  if (task.stream) _mm_sfence();
-#endif
-}
-
 /// sums += n elements of S, or sums = them if `first`.
 template <class S, class A, bool Weighted>
 GRADQUORUM_TARGET void add_run(const unsigned char* from, std::size_t count, A weight, bool first, A* sums) {
@@ -392,10 +184,11 @@ GRADQUORUM_TARGET bool finite_run(const unsigned char* from, std::size_t count, 
   return any == 0;
 }
 
-/// Copies around the caches; where to and how much are multiples of 64.
+/// Copies, reading and writing around the caches; where to and how much are multiples of 64.
 GRADQUORUM_TARGET inline void stream_copy(unsigned char* to, const unsigned char* from, std::size_t bytes) {
+  const std::uintptr_t ahead = reinterpret_cast<std::uintptr_t>(from) + 2048;  // No pointer: it runs past the end.
   for (std::size_t i = 0; i < bytes; i += 64) {
-    if (i % 128 == 0) fetch_pairs(reinterpret_cast<RowAddress>(from) + i + 4096, 128);
+    __builtin_prefetch(reinterpret_cast<const char*>(ahead + i), 0, 0);
     Wide<std::uint64_t> part[64 / GRADQUORUM_VECTOR];
     for (std::size_t k = 0; k < 64 / GRADQUORUM_VECTOR; ++k) read(from + i + k * GRADQUORUM_VECTOR, part[k]);
     for (std::size_t k = 0; k < 64 / GRADQUORUM_VECTOR; ++k) write(to + i + k * GRADQUORUM_VECTOR, part[k], true);
