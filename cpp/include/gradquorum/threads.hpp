@@ -88,8 +88,10 @@ class [[maybe_unused]] SignalsBlocked {
 #endif
 };
 
-/// How long a thread waits without sleeping: about what it takes to wake one.
-inline constexpr std::chrono::microseconds spin_time{50};
+/// How long a thread waits without sleeping: about what it takes to wake one on a busy host of virtual machines.
+inline constexpr std::chrono::microseconds spin_time{200};
+/// A job that follows the last so soon is taken for one of a series.
+inline constexpr std::chrono::microseconds series_gap{50};
 
 /// Waits up to spin_time for what another thread is about to do.
 template <class Done>
@@ -113,7 +115,7 @@ class ThreadPool {
   /// Calls task(i) once for each i < count, on at most `num_threads` threads, the caller's among them.
   /// Returns when all have ended; the first exception of a task is thrown here, the rest is not started.
   /// Without `wake` only helpers take part that are still awake: waking one can take as long as copying half a megabyte.
-  /// But they are woken for a job that follows the last within spin_time, as they will stay awake for the next ones.
+  /// But they are woken for a job that follows the last within series_gap, as they will stay awake for the next ones.
   template <class Task>
   static void run(std::size_t num_threads, std::size_t count, Task&& task, bool wake = true) {
     const FloatModes modes;
@@ -227,7 +229,7 @@ class ThreadPool {
   void run(Job& job, bool wake) {
     {
       const std::lock_guard<std::mutex> lock(mutex_);
-      wake = wake || std::chrono::steady_clock::now() < last_end_ + spin_time;
+      wake = wake || std::chrono::steady_clock::now() < last_end_ + series_gap;
       if (!stopped_) {
         if (wake) grow(job.helpers);
         job.link = jobs_;
