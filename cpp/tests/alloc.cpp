@@ -55,6 +55,26 @@ void test_spec(const gq::Spec& spec, IdKind kind, std::size_t width) {
   check_merged(spec, gq::merge_log(spec, log.data(), log.size(), width, 4), expected, width);
 }
 
+/// A merge of many ranges allocates while it gathers; one that consumes its log must not, or a failure would lose rows.
+void test_many_ranges() {
+  const gq::Spec spec;
+  Random random(4);
+  std::vector<Offer> offers;
+  for (int i = 0; i < 2; ++i) offers.push_back(random_offer(random, spec, 20 * gq::range_rows, 5, IdKind::ascending));
+  const Expected expected = model_of(spec, offers, 5);
+  const gq::Block blocks[] = {block_of(spec, offers[0], 5, false), block_of(spec, offers[1], 5, false)};
+  const gq::Block* log[] = {&blocks[0], &blocks[1]};
+  const auto num_allocations = [&](bool consume) {
+    return fail_each([&] {
+      const gq::Merged merged = gq::merge_log(spec, log, 2, 5, 2, consume);
+      gq::MemoryPool::instance().fail_after(-1);
+      check_merged(spec, merged, expected, 5);
+    });
+  };
+  const int keeping = num_allocations(false);
+  CHECK(num_allocations(true) < keeping);
+}
+
 void test_dense() {
   const gq::Spec spec;
   const std::vector<float> values(1000, 1.5f);
@@ -118,6 +138,7 @@ int main() {
       test_spec(spec, kind, 9);
     }
   }
+  test_many_ranges();
   test_dense();
   test_with_helpers();
   test_beside_helpers();

@@ -6,7 +6,8 @@
 ///
 /// First the rows of each range of ids are put in order, which touches ids only; then every result row is
 /// made from its rows, each read once in log order, and written once. Rows so thin that their
-/// addresses would weigh more than they do are added up at once instead.
+/// addresses would weigh more than they do are added up at once instead. Where the order of all ranges would not stay
+/// in the caches, their distinct ids are only counted at first, and each is ordered right before it is gathered.
 #pragma once
 
 #include <algorithm>
@@ -41,32 +42,50 @@ struct Merged {
 /// Rows of at most so many accumulated bytes are added up while they are ordered.
 inline constexpr std::size_t thin_bytes = 16;
 
+/// Memory for the order of some rows. Each range uses what its rows leave room for.
+class Scratch {
+ public:
+  /// With `place_bytes`, a multiple of 8, for the address of each row. Throws std::bad_alloc.
+  Scratch(std::size_t num_rows, std::size_t place_bytes, bool counted, bool weighted)
+      : place_size_(place_bytes / sizeof(RowAddress)),
+        memory_(checked_mul(num_rows, place_bytes + sizeof(std::int64_t) * (counted ? 2 : 1) +
+                                          sizeof(std::uint32_t) * (weighted ? 2 : 1))) {
+    all_.ids = memory_.as<std::int64_t>();
+    if (counted) all_.touched = all_.ids + num_rows;
+    all_.rows = reinterpret_cast<RowAddress*>(all_.ids + num_rows * (counted ? 2 : 1));
+    all_.ends = reinterpret_cast<std::uint32_t*>(all_.rows + num_rows * place_size_);
+    if (weighted) all_.weight_of = all_.ends + num_rows;
+  }
+
+  /// What comes after so many rows.
+  Ordered after(std::size_t num_rows) const {
+    Ordered part = all_;
+    part.ids += num_rows;
+    part.rows += num_rows * place_size_;
+    part.ends += num_rows;
+    if (part.weight_of != nullptr) part.weight_of += num_rows;
+    if (part.touched != nullptr) part.touched += num_rows;
+    return part;
+  }
+
+ private:
+  std::size_t place_size_;  ///< Addresses that fit in the place of a row.
+  Buffer memory_;           ///< What all_ points into.
+  Ordered all_;             ///< From the first row on.
+};
+
 /// One merge: the memory between its two phases.
 class Merger {
  public:
   /// Takes what is to be merged. Throws std::bad_alloc.
   Merger(const Spec& spec, const Partition& partition, const MergeOptions& options)
-      : spec_(spec), partition_(partition), options_(options) {
-    const std::size_t n = partition.num_rows();
-    row_bytes_ = checked_mul(options.width, item_bytes(options.result));
-    sum_bytes_ = checked_mul(options.width, item_bytes(spec.accumulate));
-    thin_ = options.width != 0 && sum_bytes_ <= thin_bytes;
-    place_bytes_ = thin_ && sum_bytes_ > sizeof(RowAddress) ? thin_bytes : sizeof(RowAddress);
-    std::size_t bytes = checked_mul(n, sizeof(std::int64_t) + sizeof(std::uint32_t));
-    bytes = checked_add(bytes, checked_mul(n, place_bytes_));
-    if (partition.counted()) bytes = checked_add(bytes, checked_mul(n, sizeof(std::int64_t)));
-    if (options.weighted) bytes = checked_add(bytes, checked_mul(n, sizeof(std::uint32_t)));
-    memory_ = Buffer(bytes);
-    std::int64_t* const ids = memory_.as<std::int64_t>();
-    all_.ids = ids;
-    places_ = reinterpret_cast<unsigned char*>(ids + n);
-    unsigned char* rest = places_ + n * place_bytes_;
-    if (partition.counted()) {
-      all_.touched = reinterpret_cast<std::int64_t*>(rest);
-      rest += n * sizeof(std::int64_t);
-    }
-    all_.ends = reinterpret_cast<std::uint32_t*>(rest);
-    if (options.weighted) all_.weight_of = all_.ends + n;
+      : spec_(spec),
+        partition_(partition),
+        options_(options),
+        row_bytes_(checked_mul(options.width, item_bytes(options.result))),
+        sum_bytes_(checked_mul(options.width, item_bytes(spec.accumulate))),
+        thin_(options.width != 0 && sum_bytes_ <= thin_bytes),
+        scratch_(scratch_for(partition.num_rows())) {
     ranges_ = Buffer(checked_mul(partition.num_ranges(), sizeof(Range)));
     if (options.consume) left_ = Buffer(checked_mul(partition.num_ranges(), sizeof(std::atomic<std::size_t>)));
     if (options.weighted) {
@@ -89,7 +108,7 @@ class Merger {
       range.first_row = out.num_rows;
       range.first_piece = num_pieces;
       out.num_rows += range.distinct;
-      num_pieces += (range.distinct + groups - 1) / groups;
+      num_pieces += range.state == State::counted ? 1 : (range.distinct + groups - 1) / groups;
       if (options_.consume) new (left_.as<std::atomic<std::size_t>>() + r) std::atomic(num_pieces - range.first_piece);
     }
     out.ids = Buffer(checked_mul(out.num_rows, sizeof(std::int64_t)));
@@ -97,9 +116,12 @@ class Merger {
     out.values = Buffer(checked_mul(out.num_rows, row_bytes_));
     stream_ = row_bytes_ % 32 == 0 && out.values.size() >= stream_bytes;
     const bool spread = n * std::max(row_bytes_, sizeof(std::int64_t)) >= spread_bytes;
-    ThreadPool::run(spread ? spec_.num_threads : 1, num_pieces, [&](std::size_t i) {  // Nothing throws here.
+    ThreadPool::run(spread ? spec_.num_threads : 1, num_pieces, [&](std::size_t i) {
       const std::size_t r = range_with_piece(i);
-      gather(i, r, out);
+      const Range& range = ranges_.as<Range>()[r];
+      if (range.state == State::counted) return order_and_gather(r, out);
+      const std::size_t begin = (i - range.first_piece) * groups;
+      gather(range, part(r), begin, std::min(groups, range.distinct - begin), out);
       // No more than the result takes: pages given back have to be faulted in again by the next round.
       const bool may_discard = options_.consume && (partition_.counted() || partition_.rows_before(r) < out.num_rows);
       if (may_discard && left_.as<std::atomic<std::size_t>>()[r].fetch_sub(1) == 1) partition_.discard(r);
@@ -108,12 +130,19 @@ class Merger {
   }
 
  private:
+  /// How far the first phase takes a range.
+  enum class State {
+    counted,  ///< Only the number of its distinct ids is known. It is one piece.
+    ordered,  ///< The addresses of its rows are in order.
+    summed,   ///< Its thin rows are added up; the sums lie where the addresses would.
+  };
+
   /// What the first phase finds out about a range.
   struct Range {
     std::size_t distinct;     ///< Distinct ids.
     std::size_t first_row;    ///< Result rows before.
     std::size_t first_piece;  ///< Pieces of the second phase before.
-    bool summed;              ///< Added up already.
+    State state;              ///< What is done.
   };
 
   /// Groups of a piece of the second phase.
@@ -129,34 +158,39 @@ class Merger {
     return short_rows && bytes >= cache_bytes && partition_.num_spans() >= 32 ? Fetch::bursts : Fetch::rows;
   }
 
-  /// Scratch memory of a range.
-  Ordered part(std::size_t r) const {
-    const std::size_t before = partition_.rows_before(r);
-    Ordered part = all_;
-    part.ids += before;
-    part.rows = reinterpret_cast<RowAddress*>(places_ + before * place_bytes_);
-    part.ends += before;
-    if (part.weight_of != nullptr) part.weight_of += before;
-    if (part.touched != nullptr) part.touched += before;
-    return part;
+  /// True if ranges are many, also for each thread, and their spans so long that it costs little to visit them twice.
+  bool orders_late() const {
+    if (options_.consume) return false;  // Ordering allocates, and nothing may fail once values are gone.
+    return partition_.num_spans() <= 256 && partition_.num_ranges() / 8 >= std::max<std::size_t>(4, spec_.num_threads);
   }
 
-  /// Sums of a range of thin rows, where the addresses of other ranges are.
-  unsigned char* sums(std::size_t r) const { return places_ + partition_.rows_before(r) * place_bytes_; }
+  /// Memory for the order, or the thin sums, of so many rows.
+  Scratch scratch_for(std::size_t num_rows) const {
+    const std::size_t place_bytes = thin_ && sum_bytes_ > 8 ? thin_bytes : 8;
+    return Scratch(num_rows, place_bytes, partition_.counted(), options_.weighted);
+  }
 
-  /// First phase: puts a range in order.
+  /// Where a range is between the phases.
+  Ordered part(std::size_t r) const { return scratch_.after(partition_.rows_before(r)); }
+
+  /// First phase: finds the distinct ids of a range.
   void order(std::size_t r) {
     const Buffer memory(partition_.num_spans() * sizeof(Span));
     const SpanList list = partition_.range(r, memory.as<Span>());
     Range& range = ranges_.as<Range>()[r];
-    range.summed = thin_ && list.num_rows != 0 && list.num_rows < 0x7fffffffu && is_dense(list);
-    if (range.summed) {
+    const bool dense = list.num_rows != 0 && list.num_rows < 0x7fffffffu && is_dense(list);
+    if (dense && thin_) {
+      range.state = State::summed;
       with_types(spec_.storage, spec_.accumulate, [&](auto types) {
         using T = decltype(types);
         using A = typename T::A;
-        range.distinct = add_thin<typename T::S, A>(list, part(r), reinterpret_cast<A*>(sums(r)));
+        range.distinct = add_thin<typename T::S, A>(list, part(r), reinterpret_cast<A*>(part(r).rows));
       });
+    } else if (dense && orders_late()) {
+      range.state = State::counted;
+      range.distinct = RangeBitmap(list).size();
     } else {
+      range.state = State::ordered;
       range.distinct = order_range(list, part(r));
     }
   }
@@ -207,20 +241,27 @@ class Merger {
     return static_cast<std::size_t>(next - ranges) - 1;
   }
 
-  /// Second phase: makes the result rows of a piece.
-  void gather(std::size_t piece, std::size_t r, Merged& out) const {
-    const Range& range = ranges_.as<Range>()[r];
-    const std::size_t begin = (piece - range.first_piece) * piece_groups();
-    const std::size_t size = std::min(piece_groups(), range.distinct - begin);
+  /// Second phase of a range that was only counted. Throws std::bad_alloc.
+  void order_and_gather(std::size_t r, Merged& out) const {
+    const Buffer memory(partition_.num_spans() * sizeof(Span));
+    const SpanList list = partition_.range(r, memory.as<Span>());
+    // Mostly of one size, so that the pool hands out what this thread has just given back.
+    const Scratch scratch = scratch_for(std::max(list.num_rows, 2 * range_rows));
+    const Ordered order = scratch.after(0);
+    gather(ranges_.as<Range>()[r], order, 0, order_range(list, order), out);
+  }
+
+  /// Second phase: makes the result rows of `size` groups of a range, from `begin` on. Never throws.
+  void gather(const Range& range, const Ordered& order, std::size_t begin, std::size_t size, Merged& out) const {
+    const bool summed = range.state == State::summed;
     const std::size_t row = range.first_row + begin;
-    const Ordered order = part(r);
     std::memcpy(out.ids.as<std::int64_t>() + row, order.ids + begin, size * sizeof(std::int64_t));
     std::int64_t* const counts = out.counts.as<std::int64_t>() + row;
     const std::uint32_t* const ends = order.ends + begin;
-    const std::uint32_t first = begin == 0 || range.summed ? 0 : ends[-1];
+    const std::uint32_t first = begin == 0 || summed ? 0 : ends[-1];
     if (order.touched != nullptr) {
       std::memcpy(counts, order.touched + begin, size * sizeof(std::int64_t));
-    } else if (range.summed) {
+    } else if (summed) {
       for (std::size_t i = 0; i < size; ++i) counts[i] = ends[i];
     } else {
       counts[0] = ends[0] - first;
@@ -235,7 +276,7 @@ class Merger {
     task.fetch = what_to_fetch();
     task.stream = stream_;
     const bool keep = options_.result == spec_.accumulate;
-    if (!range.summed) {
+    if (!summed) {
       task.ends = ends;
       task.skipped = first;
       task.rows = order.rows + first;
@@ -249,8 +290,8 @@ class Merger {
     with_types(spec_.storage, spec_.accumulate, [&](auto types) {
       using S = typename decltype(types)::S;
       using A = typename decltype(types)::A;
-      if (!range.summed) return sum_rows<S, A>(task, keep);
-      const A* const from = reinterpret_cast<const A*>(sums(r)) + begin * options_.width;
+      if (!summed) return sum_rows<S, A>(task, keep);
+      const A* const from = reinterpret_cast<const A*>(order.rows) + begin * options_.width;
       if (keep) return GRADQUORUM_DISPATCH(finish_thin<A, A>(task, from, ends));
       return GRADQUORUM_DISPATCH(finish_thin<A, S>(task, from, ends));
     });
@@ -259,14 +300,11 @@ class Merger {
   const Spec& spec_;             ///< Types and threads.
   const Partition& partition_;   ///< The log, cut into ranges.
   const MergeOptions options_;   ///< What is asked for.
-  std::size_t row_bytes_ = 0;    ///< Bytes of a result row.
-  std::size_t sum_bytes_ = 0;    ///< Bytes of a row of sums.
-  bool thin_ = false;            ///< Rows are thin.
+  const std::size_t row_bytes_;  ///< Bytes of a result row.
+  const std::size_t sum_bytes_;  ///< Bytes of a row of sums.
+  const bool thin_;              ///< Rows are thin.
+  const Scratch scratch_;        ///< For all rows; ranges that are only counted never touch it.
   bool stream_ = false;          ///< Results are written around the caches.
-  std::size_t place_bytes_ = 0;  ///< Bytes per row in places_, a multiple of 8.
-  Buffer memory_;                ///< What all_ and places_ point into.
-  Ordered all_;                  ///< Scratch for all rows; a range uses what its rows leave room for.
-  unsigned char* places_ = nullptr; ///< Row addresses of a range, or its thin sums.
   Buffer weights_;               ///< double, one for each block that has rows.
   Buffer ranges_;                ///< Range, each written by the thread that orders it.
   Buffer left_;                  ///< std::atomic<size_t>, pieces of each range that are not made yet, if asked to consume.
