@@ -97,6 +97,11 @@ GRADQUORUM_FN void sum_element(const RowsTask& task, const RowAddress* rows, con
   std::memcpy(out + at * sizeof(D), &result, sizeof(D));
 }
 
+/// Asks for so many bytes, line by line, of memory that need not exist.
+GRADQUORUM_FN void fetch_lines(RowAddress from, std::size_t bytes) {
+  for (std::size_t at = 0; at < bytes; at += 64) __builtin_prefetch(reinterpret_cast<const char*>(from + at), 0, 3);
+}
+
 /// Asks for the lines of the first bytes of a row that will be read soon. A row need not begin where a line does.
 GRADQUORUM_FN void fetch_row(RowAddress row, std::size_t bytes, Fetch fetch) {
   if (fetch == Fetch::bursts) {
@@ -105,13 +110,8 @@ GRADQUORUM_FN void fetch_row(RowAddress row, std::size_t bytes, Fetch fetch) {
       for (std::size_t at = 0; at < burst_bytes; at += 64)
         __builtin_prefetch(reinterpret_cast<const char*>(last - last % burst_bytes + at), 0, 2);
   }
-  for (std::size_t at = 0; at < bytes; at += 64) __builtin_prefetch(reinterpret_cast<const char*>(row + at), 0, 3);
+  fetch_lines(row, bytes);
   __builtin_prefetch(reinterpret_cast<const char*>(row + bytes - 1), 0, 3);
-}
-
-/// Asks for every other line, of memory that need not exist. In a long stretch the processor fetches the rest itself.
-GRADQUORUM_FN void fetch_pairs(RowAddress from, std::size_t bytes) {
-  for (std::size_t at = 0; at < bytes; at += 128) __builtin_prefetch(reinterpret_cast<const char*>(from + at), 0, 2);
 }
 
 /// What the sums of a group are divided by, to which so many rows belong.
@@ -179,7 +179,7 @@ GRADQUORUM_FN void sum_any_rows(const RowsTask& task) {
     if constexpr (std::is_same_v<S, A> && !Weighted) {  // In all others it would cost more to compile than it gains.
       for (; at + 8 * n <= width; at += 8 * n) {
         if constexpr (FetchAlong)
-          for (std::size_t i = first + ahead; i < stop; ++i) fetch_pairs(task.rows[i] + at * sizeof(S), 8 * n * sizeof(S));
+          for (std::size_t i = first + ahead; i < stop; ++i) fetch_lines(task.rows[i] + at * sizeof(S), 8 * n * sizeof(S));
         sum_vectors<S, A, D, Weighted, 8>(task, rows, weight_of, count, at, divisor, out);
       }
     }
