@@ -68,6 +68,7 @@ template <class Work>
 void fetch_during(const Spec& spec, const unsigned char* values, std::size_t bytes, Work&& work) {
   if (bytes < wake_copy_bytes) return work();
   constexpr std::size_t most = std::size_t{1} << 23;  // More would push the first ones out again.
+  constexpr std::size_t num_stretches = 8;            // Read side by side: one alone does not keep memory busy.
   alignas(64) std::atomic<bool> done{false};
   ThreadPool::run(ThreadPool::spare(spec.num_threads), 2, [&](std::size_t i) {
     if (i == 0) {
@@ -75,8 +76,9 @@ void fetch_during(const Spec& spec, const unsigned char* values, std::size_t byt
       done.store(true, std::memory_order_relaxed);
     } else {
       const volatile unsigned char* const lines = values;  // Reading them is faster than asking for them.
-      for (std::size_t at = 0; at < std::min(bytes, most) && !done.load(std::memory_order_relaxed); at += 64)
-        static_cast<void>(lines[at]);
+      const std::size_t stretch = std::min(bytes, most) / num_stretches;
+      for (std::size_t at = 0; at < stretch && !done.load(std::memory_order_relaxed); at += 64)
+        for (std::size_t s = 0; s < num_stretches; ++s) static_cast<void>(lines[s * stretch + at]);
     }
   });
 }

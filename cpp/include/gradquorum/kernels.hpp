@@ -186,7 +186,7 @@ GRADQUORUM_TARGET bool finite_run(const unsigned char* from, std::size_t count, 
 
 /// Copies, reading and writing around the caches; where to and how much are multiples of 64.
 GRADQUORUM_TARGET inline void stream_copy(unsigned char* to, const unsigned char* from, std::size_t bytes) {
-  const std::uintptr_t ahead = reinterpret_cast<std::uintptr_t>(from) + 2048;  // No pointer: it runs past the end.
+  const std::uintptr_t ahead = reinterpret_cast<std::uintptr_t>(from) + 1024;  // No pointer: it runs past the end.
   for (std::size_t i = 0; i < bytes; i += 64) {
     __builtin_prefetch(reinterpret_cast<const char*>(ahead + i), 0, 0);
     Wide<std::uint64_t> part[64 / GRADQUORUM_VECTOR];
