@@ -89,6 +89,23 @@ def test_large_log_when_merged_with_threads_expect_reference_bits(dtype, accumul
             assert same_bits(got, want)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("dtype", "accumulate"), PAIRS, ids=lambda dtype: dtype.name)
+def test_log_so_large_that_its_ranges_are_ordered_late_expect_reference_bits(dtype, accumulate):
+    rng = np.random.default_rng(5)
+    spec = ReducerSpec(dtype, accumulate, "SUM" if dtype.kind == "i" else "MEAN_BY_WEIGHT", num_threads=2)
+    gradients = []
+    for kind, weight in (("ascending", 0.75), ("repeats", 3.0), ("hashed", 1.0), ("ascending", 1.25)):
+        ids = random_ids(rng, 100_000, kind)
+        gradients.append((ids, numbers(rng, dtype, (len(ids), 9)), 1.0 if dtype.kind == "i" else weight))
+    native, reference = NATIVE.sparse_reducer(spec), REFERENCE.sparse_reducer(spec)
+    expected = reference.merge(make_blocks(reference, gradients, rng, False), (9,), 4)
+    blocks = make_blocks(native, gradients, rng, lend=True)
+    for log in (blocks, [native.compact(blocks[:2]), *blocks[2:]], [native.compact(blocks)]):
+        for got, want in zip(native.merge(log, (9,), 4), expected, strict=True):
+            assert same_bits(got, want)
+
+
 def test_log_of_many_small_gradients_when_merged_expect_reference_bits():
     rng = np.random.default_rng(4)
     spec = ReducerSpec(np.dtype(np.float32), np.dtype(np.float32), "MEAN", num_threads=2)
