@@ -6,7 +6,7 @@ import sys
 import threading
 from collections.abc import Callable
 
-__all__ = ["Daemon"]
+__all__ = ["Daemon", "after_other_threads"]
 
 
 class Daemon(threading.Thread):
@@ -30,3 +30,29 @@ class Daemon(threading.Thread):
             if interrupt is None or interrupt is handled:
                 raise
             raise interrupt from None
+
+
+class _LastThread(threading.Thread):
+    """A thread that waits for those of the program."""
+
+
+def after_other_threads(work: Callable[[], object]) -> None:
+    """Do the last work of a process that ends, once the threads that keep it alive have ended, too.
+
+    A child of `multiprocessing` may run its finalizers as soon as its target returns, and wait for threads only then.
+    """
+
+    def wait_and_work() -> None:
+        while threads := _program_threads():
+            threads[0].join()
+        work()
+
+    if threading.main_thread().is_alive() and _program_threads():  # else the interpreter has waited for them
+        _LastThread(target=wait_and_work, name="gradquorum-exit").start()
+    else:
+        work()
+
+
+def _program_threads() -> list[threading.Thread]:
+    others = (thread for thread in threading.enumerate() if thread is not threading.main_thread())
+    return [thread for thread in others if thread.is_alive() and not thread.daemon and type(thread) is not _LastThread]

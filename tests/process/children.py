@@ -2,6 +2,8 @@
 
 import os
 import signal
+import threading
+import time
 
 import numpy as np
 
@@ -123,6 +125,45 @@ def take_and_die(address, name, kind):
 
     die_sending(kind)
     gq.attach(name, address).take_grad(1)
+
+
+def take_and_die_unanswered(address, name, how, seconds):
+    """Be killed when the answer to the acknowledgement has lain unread for so long."""
+    import gradquorum as gq
+    from gradquorum.targets.process.client import Client
+
+    send = Client.send
+
+    def sending(self, connection, message):
+        send(self, connection, message)
+        if type(message).__name__ == "Acknowledge" and connection.channel.readable(60):
+            time.sleep(seconds)
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    Client.send = sending
+    acc = gq.attach(name, address)
+    acc.take_grad(1) if how == "blocking" else acc.submit_take(1).result()
+
+
+def take_then_die(address, name):
+    import gradquorum as gq
+
+    gq.attach(name, address).take_grad(1)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def apply_in_a_late_thread(connection, address):
+    """Leave the work to a thread that begins it when this process has run its finalizers. Without address, serve."""
+    import gradquorum as gq
+
+    acc = gq.SparseConditionalAccumulator("float32", (5, 1), target=address or gq.Server().address)
+
+    def work():
+        threading.main_thread().join()
+        time.sleep(0.1)  # for a goodbye to arrive
+        connection.send(bool(acc.apply_grad([0], [[1.0]])))
+
+    threading.Thread(target=work).start()
 
 
 def take_by_coroutine(address, name):

@@ -8,7 +8,7 @@ import pytest
 
 import gradquorum as gq
 from tests.process import children
-from tests.process.running import exit_code, start
+from tests.process.running import exit_code, hear, start, start_connected
 from tests.support import TIMEOUT, assert_rows, wait_until
 
 
@@ -20,6 +20,13 @@ def test_handle_given_to_a_child_is_on_the_same_round(server, method, here):
     processes = [start(children.apply_once, acc, value, method=method) for value in (1.0, 3.0)]
     assert [exit_code(process) for process in processes] == [0, 0]
     assert_rows(acc.take_grad(2, timeout=0), [3], [2.0])
+
+
+@pytest.mark.parametrize("own_server", [False, True])
+def test_threads_of_a_child_keep_their_handles_and_server_after_its_target_has_returned(server, own_server):
+    process, connection = start_connected(children.apply_in_a_late_thread, None if own_server else server.address)
+    assert hear(connection) is True
+    assert exit_code(process) == 0
 
 
 FORK = """

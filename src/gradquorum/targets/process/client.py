@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 import msgspec
 
 from gradquorum.clock import monotonic
+from gradquorum.daemon import after_other_threads
 from gradquorum.errors import ClosedError, UnavailableError
 from gradquorum.key_locks import KeyLocks
 from gradquorum.targets.process import messages as m
@@ -119,7 +120,7 @@ class Client:
         self._dropped: deque[int] = deque()
         """Handles that nobody can use any more, to be released before the next call."""
         self._anchor, self._token = self._connect(None)
-        self._finalizer = util.Finalize(None, self._say_goodbye, exitpriority=1)
+        self._finalizer = util.Finalize(None, after_other_threads, (self._say_goodbye,), exitpriority=1)
 
     # Sessions
 

@@ -16,7 +16,7 @@ from multiprocessing import util
 
 from gradquorum.background import background
 from gradquorum.clock import monotonic
-from gradquorum.daemon import Daemon
+from gradquorum.daemon import Daemon, after_other_threads
 from gradquorum.errors import ClosedError, InvalidArgumentError
 from gradquorum.specs import RoundSpec
 from gradquorum.targets.process import reentry
@@ -97,7 +97,7 @@ class Service:
             self._end_checkpoints()
             raise
         try:
-            self._finalizer = util.Finalize(None, self.close, exitpriority=1)
+            self._finalizer = util.Finalize(None, after_other_threads, (self.close,), exitpriority=1)
             reentry.remember(self.address, self._is_inside)
             works = [(self._accept, "accept"), (self._keep_pace, "heartbeat")]
             if self._checkpoints is not None:
