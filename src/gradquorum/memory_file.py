@@ -88,6 +88,8 @@ def _map(descriptor: int, num_bytes: int, flags: int) -> mmap.mmap:
     try:
         return mmap.mmap(descriptor, num_bytes, flags=flags, prot=mmap.PROT_READ | mmap.PROT_WRITE)
     except (OSError, ValueError, OverflowError) as error:
+        if isinstance(error, OSError) and error.errno == errno.EMFILE:  # a mapping keeps a descriptor of its own
+            raise no_descriptor("this process", error) from error
         raise ResourceExhaustedError(f"no address space: {error}", needed_bytes=num_bytes) from error
 
 

@@ -155,6 +155,45 @@ def test_silence_breaks_the_channel_at_its_deadline():
     channel.close()
 
 
+WAITS = {
+    "message": "channel.receive()",
+    "rest of a message": "there.send(bytes(2)); channel.receive()",
+    "descriptor": "channel.receive_descriptor()",
+    "key": "channel.show_key(b'key')",
+    "room": "channel.send(bytes(1 << 22))",
+}
+
+
+@pytest.mark.parametrize("wait", WAITS.values(), ids=WAITS)
+def test_silence_breaks_the_channel_also_if_signals_come_all_the_time(wait):
+    program = f"""
+import contextlib, signal, socket
+from gradquorum.targets.process import channel as module
+module.ANSWER_SECONDS = 0.1
+here, there = socket.socketpair()
+channel = module.Channel(here, timeout=0.1)
+signal.signal(signal.SIGALRM, lambda *_: None)
+signal.setitimer(signal.ITIMER_REAL, 0.002, 0.002)
+with there, contextlib.suppress(module.BrokenChannel):
+    {wait}
+    print("there was an answer")
+signal.setitimer(signal.ITIMER_REAL, 0)
+"""
+    done = subprocess.run([*STRICT_PYTHON, "-c", program], capture_output=True, text=True, timeout=TIMEOUT)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
+
+
+@pytest.mark.parametrize("reads", [False, True])
+def test_sender_learns_whether_the_other_side_read_before_it_closed(pair, run_thread, reads):
+    one, two = pair
+    one.send(b"last")
+    call = run_thread(one.is_left_unread)
+    if reads:
+        assert two.receive() == b"last"
+    two.close()
+    assert call.result() is not reads
+
+
 def test_short_message_is_sent_at_once_or_not_at_all(pair):
     one, two = pair
     assert one.send_at_once(b"beat")

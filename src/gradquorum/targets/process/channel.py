@@ -5,6 +5,8 @@ steps of Python than it takes. What goes over the wire is never an object.
 
 Whoever writes to a side that has gone gets an error and no signal: a program that lets SIGPIPE end it, so that it can
 be piped into `head`, would die of another's death.
+
+Waits with a deadline are polls. The timeouts of a socket begin anew with each signal, such as a profiler's.
 """
 
 from __future__ import annotations
@@ -12,16 +14,20 @@ from __future__ import annotations
 import array
 import contextlib
 import errno
+import fcntl
 import functools
 import os
 import select
 import socket
 import struct
+import termios
 import threading
+import time
 from collections.abc import Callable
 from multiprocessing import AuthenticationError, connection
 from typing import Any
 
+from gradquorum.clock import monotonic
 from gradquorum.errors import no_descriptor
 from gradquorum.targets.process.address import is_of_program, sockets
 from gradquorum.targets.process.messages import MAX_MESSAGE_BYTES
@@ -38,6 +44,8 @@ _LENGTH = struct.Struct("!i")
 """Before each message. A negative one would announce a message longer than anybody reads."""
 _READ_AHEAD_BYTES = 1 << 13
 """Most messages are shorter: they come with their length in one system call."""
+_AT_ONCE = socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL
+_FIRST_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS = 0.001, 0.05
 
 
 def frame(message: bytes) -> bytes:
@@ -49,41 +57,34 @@ class BrokenChannel(Exception):
     """The other side is gone, does not answer, or does not speak our language. Never leaves the package."""
 
 
-class _Words(connection.Connection):
-    """Speaks over a socket that another owns, and closes."""
+class _Words:
+    """A channel, as the handshake of `multiprocessing.connection` uses a connection."""
 
-    def __init__(self, sock: socket.socket) -> None:
-        super().__init__(sock.fileno())
-        self._socket = sock
-
-    def _send(self, data: bytes) -> None:
-        self._socket.sendall(data, socket.MSG_NOSIGNAL)
-
-    def __del__(self) -> None:
-        pass
+    def __init__(self, channel: Channel) -> None:
+        self.send_bytes, self.recv_bytes = channel.send, channel.receive
 
 
 class Channel:
     """One connection. One thread at a time receives; any may send."""
 
-    __slots__ = ("__weakref__", "_ahead", "_descriptor", "_lock", "_poll", "_socket")
+    __slots__ = ("__weakref__", "_ahead", "_descriptor", "_lock", "_open_lock", "_poll", "_socket", "_timeout")
 
     def __init__(self, sock: socket.socket, timeout: float | None = None) -> None:
         """Take over a connected socket.
 
         Args:
             sock: closed with the channel.
-            timeout: seconds after which a receive or a send has failed; None waits without end.
+            timeout: seconds of silence after which a receive has failed; None waits without end.
         """
         sock.setblocking(True)
-        if timeout is not None:
-            _set_timeout(sock, socket.SO_RCVTIMEO, timeout)
-        _set_timeout(sock, socket.SO_SNDTIMEO, ANSWER_SECONDS)
+        self._timeout = timeout
         self._socket = sock
         self._descriptor = sock.fileno()
         """-1 once it is closed: no system call takes it for another file's."""
         self._lock = threading.Lock()
-        """Held while a message is sent, and while the descriptor is closed or borrowed."""
+        """Held while a message is sent, which may take long, and while the descriptor is closed."""
+        self._open_lock = threading.Lock()
+        """Held while the descriptor is closed, or borrowed for a call that does not wait. Taken after `_lock`."""
         self._poll: select.poll | None = None
         self._ahead = b""
         """What was read beyond the last message. Only the receiving thread touches it."""
@@ -105,21 +106,40 @@ class Channel:
         try:
             data = frame(message)
             with self._lock:
-                written = self._socket.send(data, socket.MSG_NOSIGNAL)
-                while written < len(data):
-                    written += self._socket.send(memoryview(data)[written:], socket.MSG_NOSIGNAL)
+                self._write(data)
                 if descriptor is not None:
                     rights = (socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", [descriptor]))
-                    self._socket.sendmsg([b"\1"], [rights], socket.MSG_NOSIGNAL)
+                    self._wait_for_room()
+                    self._socket.sendmsg([b"\1"], [rights], _AT_ONCE)
         except OSError as error:
             raise _broken(error) from error
 
-    def send_at_once(self, message: bytes) -> bool:
-        """Send a short message if that needs no wait and nobody is sending; False if the other side is gone."""
-        if not self._lock.acquire(blocking=False):
+    def _write(self, data: bytes | memoryview) -> None:
+        while True:
+            try:
+                written = self._socket.send(data, _AT_ONCE)
+            except BlockingIOError:
+                written = 0
+            if written == len(data):
+                return
+            data = memoryview(data)[written:]
+            self._wait_for_room()
+
+    def _wait_for_room(self) -> None:
+        poll = select.poll()
+        poll.register(self._descriptor, select.POLLOUT)
+        if not poll.poll(ANSWER_SECONDS * 1000) and not poll.poll(0):
+            raise BrokenChannel(f"nothing was read for {ANSWER_SECONDS:.0f} s")
+
+    def send_at_once(self, message: bytes, patience: float = 0.0) -> bool:
+        """Send a short message if there is room for it; False if the other side is gone.
+
+        It is left out, too, if another thread is sending for longer than `patience` seconds.
+        """
+        if not self._lock.acquire(timeout=patience):
             return True
         try:
-            self._socket.send(frame(message), socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+            self._socket.send(frame(message), _AT_ONCE)
         except BlockingIOError:
             return True
         except OSError:
@@ -128,9 +148,25 @@ class Channel:
             self._lock.release()
         return True
 
+    def is_left_unread(self) -> bool:
+        """Wait until the other side has read all that was sent; True if it closes without, as a killed process does.
+
+        For the receiving thread. False after `ANSWER_SECONDS`: who is only stopped may still read it.
+        """
+        until, pause = monotonic() + ANSWER_SECONDS, _FIRST_PAUSE_SECONDS
+        while self._has_unread() and monotonic() < until:  # no poll tells when that ends
+            if self.readable(pause) and self._has_unread():
+                time.sleep(pause)
+            pause = min(2 * pause, _LONGEST_PAUSE_SECONDS)
+        # Linux sets this before it drops what a closed socket has not read.
+        return self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNRESET
+
+    def _has_unread(self) -> bool:
+        return any(fcntl.ioctl(self._descriptor, termios.TIOCOUTQ, bytes(4)))
+
     def sender(self, message: bytes) -> Callable[[], Any]:
         """Return one C call that sends a short message if that needs no wait, whoever else is sending."""
-        return functools.partial(self._socket.send, frame(message), socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+        return functools.partial(self._socket.send, frame(message), _AT_ONCE)
 
     def receive(self, max_bytes: int = MAX_MESSAGE_BYTES, *, ahead: bool = False) -> bytes:
         """Return the next message.
@@ -144,19 +180,40 @@ class Channel:
             BrokenChannel: the other side is gone or silent for too long, or the message is too long.
         """
         try:
-            data = self._ahead or os.read(self._descriptor, _READ_AHEAD_BYTES if ahead else _LENGTH.size)
+            data = self._ahead or self._read_some(_READ_AHEAD_BYTES if ahead else _LENGTH.size)
             if len(data) < _LENGTH.size:
-                data += _read(self._descriptor, _LENGTH.size - len(data))
+                data += self._read(_LENGTH.size - len(data))
             (length,) = _LENGTH.unpack_from(data)
             if 0 <= length <= max_bytes:
                 end = _LENGTH.size + length
                 if len(data) < end:
-                    data += _read(self._descriptor, end - len(data))
+                    data += self._read(end - len(data))
                 self._ahead = data[end:] if len(data) > end else b""
                 return data[_LENGTH.size : end]
-        except (EOFError, OSError) as error:
+        except OSError as error:
             raise _broken(error) from error
         raise BrokenChannel(f"a message is too long: {length} bytes")
+
+    def _read(self, size: int) -> bytes:
+        parts = []
+        while size:
+            parts.append(self._read_some(size))
+            size -= len(parts[-1])
+        return b"".join(parts)
+
+    def _read_some(self, size: int) -> bytes:
+        self._wait_for_data()
+        data = os.read(self._descriptor, size)
+        if not data:
+            raise BrokenChannel("the connection was closed")
+        return data
+
+    def _wait_for_data(self) -> None:
+        """Wait for it if there is a timeout. Who is killed in a poll leaves it unread; a read would still take it."""
+        timeout = self._timeout
+        # Twice, as a signal handler may have used up the time.
+        if timeout is not None and self._descriptor >= 0 and not self._polls_in(timeout) and not self._polls_in(0):
+            raise BrokenChannel(f"no answer for {timeout:.0f} s")
 
     def receive_descriptor(self) -> int:
         """Return the descriptor that follows a message.
@@ -166,6 +223,7 @@ class Channel:
             ResourceExhaustedError: this process can open no more files.
         """
         try:
+            self._wait_for_data()
             size = socket.CMSG_LEN(array.array("i").itemsize)
             byte, rights, _, _ = self._socket.recvmsg(1, size, socket.MSG_CMSG_CLOEXEC)
         except OSError as error:
@@ -179,8 +237,9 @@ class Channel:
 
     def readable(self, seconds: float) -> bool:
         """Wait until there is something to receive, be it the end; False if the seconds pass first."""
-        if self._ahead:
-            return True
+        return bool(self._ahead) or self._polls_in(seconds)
+
+    def _polls_in(self, seconds: float) -> bool:
         if self._poll is None:
             self._poll = select.poll()
             self._poll.register(self._descriptor, select.POLLIN)
@@ -202,7 +261,7 @@ class Channel:
         if self._ahead:
             return False
         try:
-            with self._lock:
+            with self._open_lock:
                 return not self._socket.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
         except BlockingIOError:
             return False
@@ -221,24 +280,24 @@ class Channel:
         """Do the same from the other side."""
         self._prove(key, connection.answer_challenge, connection.deliver_challenge)
 
-    def _prove(self, key: bytes, *steps: Callable[[connection.Connection, bytes], None]) -> None:
-        words = _Words(self._socket)
+    def _prove(self, key: bytes, *steps: Callable[[Any, bytes], None]) -> None:
+        words = _Words(self)
         try:
             for step in steps:
                 step(words, key)
         except AuthenticationError as error:
             raise BrokenChannel("the authentication key is not the right one") from error
-        except (EOFError, OSError, AssertionError) as error:
+        except AssertionError as error:
             raise _broken(error) from error
 
     def shut_down(self, how: int = socket.SHUT_RDWR) -> None:
         """End the conversation: whoever receives, here or there, sees the end."""
-        with self._lock, contextlib.suppress(OSError):
+        with self._open_lock, contextlib.suppress(OSError):
             self._socket.shutdown(how)
 
     def close(self) -> None:
         """Close the descriptor. No other thread may be receiving."""
-        with self._lock:
+        with self._lock, self._open_lock:
             self.forget()
 
     def forget(self) -> None:
@@ -250,28 +309,8 @@ class Channel:
             pass
 
 
-def _read(descriptor: int, size: int) -> bytes:
-    data = os.read(descriptor, size)
-    if len(data) == size:
-        return data
-    parts = [data]
-    while data and (size := size - len(data)):
-        data = os.read(descriptor, size)
-        parts.append(data)
-    if size:
-        raise EOFError
-    return b"".join(parts)
-
-
-def _set_timeout(sock: socket.socket, option: int, seconds: float) -> None:
-    whole = int(seconds)
-    sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", whole, int((seconds - whole) * 1e6)))
-
-
 def _broken(error: BaseException) -> BrokenChannel:
     """Return what an error of a conversation comes to; one that is the program's own is raised as it is."""
     if is_of_program(error):
         raise error
-    if isinstance(error, BlockingIOError):
-        return BrokenChannel(f"no answer for {ANSWER_SECONDS:.0f} s")
     return BrokenChannel(str(error) or "the connection was closed")
