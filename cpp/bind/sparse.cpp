@@ -55,7 +55,7 @@ class SparseReducer {
     if (ids.ndim() != 1 || !ids.is_of(gq::DType::i64, false)) return {};
     if (!values.is_of(bound_.spec.storage, bound_.complex)) return {};
     if (values.ndim() == 0 || values.dim(0) != ids.dim(0) || !ends_in(values, row_shape)) return {};
-    return in_table(made(ids, std::move(values), weight, lends, check_finite), num_table_rows);
+    return in_table(made(ids, std::move(values), weight, lends, check_finite), row_shape, num_table_rows);
   }
 
   std::optional<SparseBlock> packed_block(nb::handle memory, std::size_t num_rows, nb::handle row_shape,
@@ -72,7 +72,7 @@ class SparseReducer {
     const std::size_t row_bytes = gq::checked_mul(gradient.width, gq::item_bytes(bound_.spec.storage));
     const auto* const bytes = static_cast<const unsigned char*>(packed.data());
     if (num_rows == 0 || !gq::unpack(bytes, packed.num_bytes(), num_rows, row_bytes, gradient)) return {};
-    return in_table(made(gradient, std::move(packed), weight, lends, check_finite), num_table_rows);
+    return in_table(made(gradient, std::move(packed), weight, lends, check_finite), row_shape, num_table_rows);
   }
 
   void pack(const SparseBlock& block, nb::handle memory) const {
@@ -218,8 +218,9 @@ class SparseReducer {
   }
 
   /// The block, if it has ids and all of them are rows of the table.
-  static std::optional<SparseBlock> in_table(SparseBlock block, std::int64_t num_table_rows) {
+  static std::optional<SparseBlock> in_table(SparseBlock block, nb::handle row_shape, std::int64_t num_table_rows) {
     if (block.core.num_rows == 0) return {};
+    if (block.core.width == 0 && nb::len(row_shape) > 1) return {};  // No memory bounds the dims beside one of 0.
     const std::int64_t* const ordered = block.core.ids.as<std::int64_t>();
     if (ordered[0] < 0 || ordered[block.core.num_rows - 1] >= num_table_rows) return {};
     return block;

@@ -32,6 +32,8 @@ Dims = Sequence[int | None]
 _INT64 = np.dtype(np.int64)
 _SURELY_FITS = 2**55
 """Elements whose bytes, also in the widest dtype, are below 2**63."""
+_MAX_HOLLOW = 2**24
+"""Of the other dims of a row with a dim of 0. NumPy counts them towards its limit, which a merged round must keep."""
 
 _ONE_NUMBER_A_ROW = "; values have a row for each id: for rows of one number write values[:, None]"
 _SEVERAL_DIMS = "; for a batch of several dims reshape indices to [n] and values to [n, *row]"
@@ -124,7 +126,7 @@ def check_sparse(
         _check_grad_shape(where, spec.shape, dims)  # 6, 7
     _check_range(where, ids, _known_rows(spec.shape, dims))  # 8, 9
     row_shape = array.shape[1:]
-    if not len(ids) or array.size > _SURELY_FITS:
+    if not 0 < array.size <= _SURELY_FITS:
         _check_size(where, spec, array.shape)
     late = None
     if spec.shape and spec.shape[1:] != row_shape:
@@ -157,6 +159,11 @@ def plain_sparse(spec: SparseSpec, indices: Any, values: Any) -> CheckedSparse |
 def _check_size(where: str, spec: SparseSpec, shape: tuple[int, ...]) -> None:
     if math.prod(shape[1:]) * max(shape[0], 1) * max(spec.dtype.itemsize, 8) > MAX_BYTES:
         raise InvalidArgumentError(f"{where}values: expected less than 2**63 bytes, got shape {list(shape)}")
+    if 0 in shape[1:] and math.prod(filter(None, shape[1:])) > _MAX_HOLLOW:
+        raise InvalidArgumentError(
+            f"{where}values: expected at most 2**24 as the product of a row's dims beside one of 0, got shape "
+            f"{list(shape)}; give rows without numbers as [n, 0]"
+        )
 
 
 def _check_grad_shape(where: str, declared: Dims, dims: Dims) -> None:

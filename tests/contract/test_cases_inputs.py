@@ -193,6 +193,15 @@ def test_h2_values_beyond_the_memory_of_the_machine_are_a_memory_error_and_chang
     accept(acc, [0], [1.0], worker="w", sequence=0)
 
 
+def test_h2_rows_without_numbers_whose_merged_round_no_array_could_hold_are_refused(make):
+    acc = make.sparse("float32", None)
+    with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="beside one of 0"):
+        acc.apply_grad(np.array([0]), np.empty((1, 0, 2**60), np.float32))
+    for number in range(4):
+        assert acc.apply_grad(np.array([number]), np.empty((1, 0, 2**24), np.float32))
+    assert acc.take_grad(4, timeout=0).values.shape == (4, 0, 2**24)
+
+
 def test_h2_huge_dim_0_is_fine(make):
     acc = make.sparse("float32", (2**62, 3))
     accept(acc, [2**61], np.ones((1, 3), np.float32))
