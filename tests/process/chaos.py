@@ -12,13 +12,14 @@ import numpy as np
 
 import gradquorum as gq
 from gradquorum.targets.process import messages as m
+from gradquorum.targets.process.channel import ANSWER_SECONDS
 from gradquorum.targets.process.client import Client
 
 NAME = "chaos"
 NUM_WORKERS = 6
 TAKER = NUM_WORKERS  # its role; those of the workers are 0, 1, ...
 MAX_SEQUENCES = 50_000
-MAX_ROWS = 1000
+MAX_ROWS = 6000
 
 POINTS = {
     "waiting for memory to copy to": (m.Lend, "sent"),
@@ -26,6 +27,7 @@ POINTS = {
     "between commit and receipt": (m.Apply, "sent"),
     "waiting for a round": (m.Take, "sent"),
     "between detach and acknowledge": (m.Acknowledge, "about to be sent"),
+    "between acknowledge and its answer": (m.Acknowledge, "answered"),
 }
 """Where a process can be made to kill itself: the message, and on which side of it."""
 
@@ -60,8 +62,8 @@ def worker_name(index):
 
 
 def num_rows(sequence):
-    """Some gradients travel in the message, some in shared memory of several sizes."""
-    return np.array([1, 30, 700, 90, 1000])[sequence % 5]
+    """Some gradients travel in the message, some in shared memory of several sizes; the largest is lent to the log."""
+    return np.array([1, 30, 700, 90, MAX_ROWS])[sequence % 5]
 
 
 def gradient(index, sequence):
@@ -89,10 +91,12 @@ def install_injector(board, role):
 
     def injected(self, connection, message):
         fire(message, "about to be sent")
-        if role == TAKER and isinstance(message, m.Acknowledge):
-            board.recording[()] = 1
         send(self, connection, message)
         fire(message, "sent")
+        if isinstance(message, m.Acknowledge):
+            assert connection.channel.readable(ANSWER_SECONDS)
+            fire(message, "answered")
+            board.recording[()] = 1
 
     def fire(message, side):
         point = board.armed[role] - 1

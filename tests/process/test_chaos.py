@@ -47,7 +47,7 @@ class Crew:
             time.sleep(0.001)
 
     def kill(self, role, arm=None):
-        """Kill at a random moment, but a taker not between its acknowledgement and its record."""
+        """Kill at a random moment, but a taker not between the last read of its take and its record."""
         process = self._processes[role]
         time.sleep(self._rng.random() * 0.01)
         while True:
@@ -128,7 +128,7 @@ def run_chaos(directory, rng, num_kills):
         points = [*POINTS_OF_WORKERS, *POINTS_OF_TAKER]
         for number in range(num_kills):
             crew.wait_for_progress(int(rng.integers(1, 20)))
-            point = points[number % 10] if number % 10 < len(points) else None  # the other half at random moments
+            point = points[number % 10] if number % 10 < len(points) else None  # the others at random moments
             if point is None:
                 crew.kill(int(rng.integers(chaos.NUM_WORKERS + 1)))
             elif point in POINTS_OF_TAKER:

@@ -29,6 +29,45 @@ def test_taker_killed_before_it_acknowledges_leaves_its_round_to_the_next_take(s
     assert acc.take_grad(1, timeout=0).values[0, 0] == 9
 
 
+@pytest.mark.parametrize("seconds", [0.0, 0.3], ids=["at once", "after a while"])
+@pytest.mark.parametrize("how", ["blocking", "future"])
+def test_taker_killed_before_it_reads_the_answer_to_its_acknowledgement_leaves_its_round(server, name, how, seconds):
+    acc = sparse(server.address, shared_name=name)
+    accept(acc, [0], ROWS[:1])
+    assert exit_code(start(children.take_and_die_unanswered, server.address, name, how, seconds)) == -signal.SIGKILL
+    wait_until(lambda: acc.num_undelivered == 1, "the round of the dead")
+    np.testing.assert_array_equal(acc.take_grad(1, timeout=0).values, ROWS[:1])
+
+
+def test_round_of_a_take_that_has_returned_does_not_come_again_when_its_taker_is_killed(tmp_path):
+    with gq.Server(tmp_path / "server") as server:
+        acc = server.accumulator("float32", (5, 1), "emb")
+        accept(acc, [0], [1.0])
+        assert exit_code(start(children.take_then_die, server.address, "emb")) == -signal.SIGKILL
+        wait_until(lambda: not server._service.links(), "the end of its connections")
+        assert (acc.global_step, acc.num_undelivered) == (1, 0)
+
+
+def test_round_of_a_killed_taker_outlives_the_last_worker(tmp_path):
+    with gq.Server(tmp_path / "server") as server:
+        with server.accumulator("float32", (5, 1), "emb"):
+            worker, connection = start_connected(children.be_worker, server.address, "emb", "w")
+            assert hear(connection) == "joined"
+        connection.send("apply")
+        assert hear(connection) == 0
+        assert exit_code(start(children.take_and_die, server.address, "emb", "Acknowledge")) == -signal.SIGKILL
+        wait_until(lambda: len(server._service.links()) == 2, "the end of the taker's connections")
+        connection.send(None)
+        assert exit_code(worker) == 0
+        wait_until(lambda: not server._service.links(), "the end of the worker's connections")
+        assert server.accumulator("float32", (5, 1), "emb").take_grad(1, timeout=0).workers == ("w",)
+
+
+def test_gradients_that_go_with_a_handle_that_nobody_closed_are_logged(server, caplog):
+    accept(sparse(server.address, shared_name="dropped"), [0], ROWS[:1])
+    wait_until(lambda: "1 gradients were discarded: the round 'dropped' ended" in caplog.text, "a line in the log")
+
+
 def test_round_that_arrived_without_the_server_knowing_is_logged_and_is_what_the_next_take_gets(
     server, name, monkeypatch, caplog
 ):

@@ -2,11 +2,13 @@
 
 import ast
 import contextlib
+import itertools
 import os
 import random
 import re
 import socket
 import struct
+import time
 from multiprocessing.connection import Connection, answer_challenge, deliver_challenge
 from pathlib import Path
 
@@ -16,6 +18,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.targets.process import messages
+from gradquorum.targets.process.channel import ANSWER_SECONDS
 from gradquorum.targets.process.encoding import FROM_SERVER, encode
 from tests.process import children
 from tests.process.running import exit_code, hear, start_connected
@@ -92,6 +95,10 @@ def goes_at_once(rng, sock):
     sock.close()
 
 
+def says_nothing(rng, sock):
+    pass
+
+
 def knows_the_key_and_says_nonsense(rng, sock):
     show_key(sock, sock.getpeername())
     sock.sendall(frame(rng.randbytes(rng.randrange(0, 300))))
@@ -125,6 +132,7 @@ ATTACKS = [
     stops_in_the_midst,
     answers_wrongly,
     goes_at_once,
+    says_nothing,
     knows_the_key_and_says_nonsense,
     knows_the_key_and_is_too_long,
     knows_the_key_and_sends_odd_messages,
@@ -199,6 +207,48 @@ def test_h5_silent_clients_stop_nobody_and_are_dropped(host):
             pass
         sock.close()
     wait_until(lambda: numbers(pid)[1] <= before[1] + 1, "the threads of before")  # one more client than before
+
+
+SIZES = [0, 1, 2, 2**31, 2**60, 2**63 - 1]
+SHAPES = [None, (), (1,) * 63, (1,) * 64, *itertools.product(SIZES), *itertools.product(SIZES, SIZES)]
+
+
+@pytest.mark.parametrize("shape", [None, (None, 2)], ids=["any shape", "declared"])
+@pytest.mark.parametrize("kind", [gq.SparseConditionalAccumulator, gq.ConditionalAccumulator])
+def test_h3_whatever_sizes_a_client_claims_the_round_can_be_taken(server, name, kind, shape):
+    acc = kind("float32", shape, name, target=server.address)
+    num_taken = 0
+    for num_rows, claimed in itertools.product([None, 0, 1, 2**61], SHAPES):
+        requests = [messages.Open(name.encode(), None, create=False)]
+        for first in range(3):  # three ids: what one gradient may be, a merged round may not
+            inline, parts = np.arange(first, 32).tobytes(), (messages.Part(num_rows, claimed),)
+            requests.append(messages.Apply(0, None, inline, parts, None, None, None, 1.0, None))
+        with connect(server.address) as sock, contextlib.suppress(ConnectionResetError):
+            show_key(sock, server.address)
+            sock.sendall(b"".join(frame(encode(request)) for request in requests))
+            sock.shutdown(socket.SHUT_WR)
+            while sock.recv(4096):
+                pass
+        if acc.num_accumulated():
+            acc.take_grad(1, timeout=0)
+            num_taken += 1
+    assert num_taken
+    acc.close(for_all=True)
+
+
+def test_client_that_does_not_read_holds_up_no_close(tmp_path, monkeypatch):
+    monkeypatch.setattr("gradquorum.targets.process.server._CLOSE_SECONDS", 0.1)
+    with gq.Server(tmp_path / "server") as server, connect(server.address) as sock:
+        take = gq.SparseConditionalAccumulator("float32", target=server.address).submit_take(1)
+        show_key(sock, server.address)
+        sock.settimeout(0.5)
+        with contextlib.suppress(TimeoutError):  # the server cannot send, and so reads no more
+            while True:
+                sock.sendall(frame(encode(messages.Look())) * 1000)
+        began = time.monotonic()
+        server.close()
+        assert time.monotonic() - began < ANSWER_SECONDS / 2
+        assert isinstance(take.exception(TIMEOUT), gq.CancelledError)
 
 
 def test_messages_that_come_in_one_piece_are_answered_one_by_one(server):

@@ -29,6 +29,7 @@ __all__ = ["HostedRound", "HostedTarget", "Rounds"]
 
 _FAILURE_SECONDS = 60.0
 """How often a round is logged that still cannot be saved."""
+_DISCARDED = "%d gradients were discarded: the round %s ended with its last handle, which nobody had closed"
 
 _logger = logging.getLogger("gradquorum")
 
@@ -36,7 +37,7 @@ _logger = logging.getLogger("gradquorum")
 class HostedRound:
     """A round of the server.
 
-    Guarded by the lock of `Rounds`: ``handles``, ``maker``, ``closed`` and ``leases``.
+    Guarded by the lock of `Rounds`: ``handles``, ``maker``, ``has_lost_client``, ``closed`` and ``leases``.
     """
 
     def __init__(self, shared_name: str, spec: RoundSpec, file: RoundFile | None = None) -> None:
@@ -64,6 +65,8 @@ class HostedRound:
         """Open ones of clients; that of a dead client counts no more."""
         self.maker: Handle | None = None
         """That of the client for which the round was made."""
+        self.has_lost_client = False
+        """Whether a process has died that had a handle."""
         self.closed = False
         self._log_failure_at: float | None = None
         """When to log the next failure to save the round; None if the last time went well."""
@@ -198,7 +201,21 @@ class Rounds:
     def _close_dropped(self) -> None:
         with contextlib.suppress(Empty):
             while True:
-                self._close(*self.dropped.get_nowait())
+                self._release(*self.dropped.get_nowait())
+
+    def release(self, hosted: HostedRound, handle: Handle) -> None:
+        """Close a handle that was dropped, or whose process has ended: nobody hears what that discards."""
+        with self._lock:
+            self._close_dropped()
+            self._release(hosted, handle)
+
+    def _release(self, hosted: HostedRound, handle: Handle) -> None:
+        if hosted.has_lost_client and (hosted.round.num_in_flight or hosted.round.num_undelivered):
+            self.lose(hosted, handle)  # a killed taker's round waits for its successor
+        elif count := self._close(hosted, handle):
+            name = "without a name" if hosted.shared_name.startswith(PRIVATE) else repr(hosted.shared_name)
+            log = functools.partial(_logger.warning, _DISCARDED, count, name)
+            background.jobs.put(log)  # not under the lock
 
     def lose(self, hosted: HostedRound, handle: Handle) -> None:
         """Close the handle of a client that died. The round stays, for those who come after it, if it has a name."""
@@ -206,6 +223,7 @@ class Rounds:
             if hosted.handles == {handle} and hosted.shared_name.startswith(PRIVATE):
                 self._close(hosted, handle)
                 return
+            hosted.has_lost_client = True
             hosted.round.close(handle)
             hosted.handles.discard(handle)
 

@@ -6,6 +6,7 @@ import contextlib
 import logging
 import os
 import socket
+import threading
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -76,6 +77,8 @@ class Link:
         """Whether the session lives as long as this connection."""
         self._busy_since: float | None = None
         """Since when a request waits for its reply. Read by the thread that sends heartbeats."""
+        self._beat_lock = threading.Lock()
+        """Held from that look until the heartbeat is sent."""
         self._answering: type | None = None
         """The kind of that request. Read by those who wait for room."""
 
@@ -83,9 +86,10 @@ class Link:
 
     def beat(self) -> None:
         """Tell the client that its reply is still to come, if it has waited for a while."""
-        since = None if self._is_anchor else self._busy_since  # nobody waits for a reply there
-        if since is not None and monotonic() - since >= HEARTBEAT_SECONDS / 2:
-            self.channel.send_at_once(_HEARTBEAT)
+        with self._beat_lock:
+            since = None if self._is_anchor else self._busy_since  # nobody waits for a reply there
+            if since is not None and monotonic() - since >= HEARTBEAT_SECONDS / 2:
+                self.channel.send_at_once(_HEARTBEAT)
 
     @property
     def is_offering(self) -> bool:
@@ -101,6 +105,18 @@ class Link:
             self.channel.shut_down(socket.SHUT_RD)
 
     # The thread
+
+    def hand_over(self, reply: Any) -> None:
+        """Send a reply, and wait until the client has read it.
+
+        Raises:
+            BrokenChannel: it never will.
+        """
+        with self._beat_lock:  # a heartbeat behind the reply would stay unread
+            self._busy_since = None
+        self.channel.send(encode(reply))
+        if self.channel.is_left_unread():
+            raise BrokenChannel("the client has died")
 
     def _run(self) -> None:
         try:

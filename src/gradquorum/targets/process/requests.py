@@ -20,13 +20,13 @@ from gradquorum.errors import DeadlineExceededError, InvalidArgumentError
 from gradquorum.receipts import ApplyReceipt
 from gradquorum.rounds.membership import Worker
 from gradquorum.rounds.waiters import Deadline, Handle
-from gradquorum.specs import SparseSpec
+from gradquorum.specs import MAX_DIMS, SparseSpec
 from gradquorum.state_header import check_worker_can_be_saved
 from gradquorum.targets.host import RoundHost
 from gradquorum.targets.interface import Terms
 from gradquorum.targets.process import messages as m
 from gradquorum.targets.process.channel import HEARTBEAT_SECONDS, BrokenChannel
-from gradquorum.targets.process.encoding import encode, from_text, from_worker, to_text
+from gradquorum.targets.process.encoding import from_text, from_worker, to_text
 from gradquorum.targets.process.hosted import HostedRound
 from gradquorum.targets.process.overviews import to_overviews
 from gradquorum.targets.process.parts import LEND_FROM_BYTES, arrays_of, is_lent, late_error_of, num_gradient_bytes
@@ -149,7 +149,8 @@ def _judge(link: Link, message: m.Apply) -> ApplyReceipt | None:
         and len(message.parts) == 1
     ):  # there is nothing to wait for: check and apply in one go
         part = message.parts[0]
-        if part.num_rows is not None and part.shape is not None and part.late_error is None:
+        is_sound = part.shape is not None and len(part.shape) < MAX_DIMS and part.late_error is None
+        if is_sound and part.num_rows is not None:
             plain: ApplyReceipt | None = hosted.host.apply_plain(handle, memory, part.num_rows, terms, part.shape)
             if plain is not None:
                 return plain
@@ -230,7 +231,7 @@ def _acknowledge(link: Link, message: m.Acknowledge) -> None:
     link.taking.acknowledge()
     if message.reply:
         try:
-            link.channel.send(encode(m.Number(0)))
+            link.hand_over(m.Number(0))
         except BrokenChannel:
             link.taking.give_back()  # the client's take has not returned, and never will
             raise

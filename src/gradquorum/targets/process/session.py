@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import threading
 
 from gradquorum.errors import ClosedError
 from gradquorum.rounds.membership import Worker
 from gradquorum.rounds.waiters import Handle
-from gradquorum.targets.process.channel import BrokenChannel, Channel
+from gradquorum.targets.process.channel import Channel
 from gradquorum.targets.process.encoding import encode
 from gradquorum.targets.process.hosted import HostedRound, Rounds
 from gradquorum.targets.process.messages import Bye
 
 __all__ = ["Session"]
+
+_BYE_SECONDS = 0.5
+"""How long a farewell waits for a message that is being sent. Its client may never read that."""
 
 
 class Session:
@@ -57,7 +59,7 @@ class Session:
         with self._lock:
             found = self._handles.pop(number, None)
         if found is not None:
-            self._rounds.close(*found)
+            self._rounds.release(*found)
             with self._lock:
                 self._leases = {lease for lease in self._leases if not lease[0].closed}
 
@@ -106,7 +108,7 @@ class Session:
             self._leases.clear()
         for hosted, handle in handles:  # first: what is still being judged over them must not let a worker join again
             if self.orderly:
-                self._rounds.close(hosted, handle)
+                self._rounds.release(hosted, handle)
             else:
                 self._rounds.lose(hosted, handle)
         for hosted, worker in leases if leaves else ():
@@ -114,5 +116,4 @@ class Session:
 
     def say_bye(self) -> None:
         """Tell the process that the server was closed, and did not die."""
-        with contextlib.suppress(BrokenChannel):
-            self._channel.send(encode(Bye()))
+        self._channel.send_at_once(encode(Bye()), _BYE_SECONDS)

@@ -105,8 +105,8 @@ class ProcessTarget(AbstractTarget):
     def apply_plain(self, indices: Any, values: Any, terms: Terms) -> ApplyReceipt | None:
         return self._sender.apply_plain(indices, values, terms)
 
-    # Takes. A round is delivered when the server hears that it arrived. An exception after that, until the result
-    # is returned, leads to `retract`: the server keeps the round for the next take after all.
+    # Takes. A round is delivered when the server hears that it arrived. It keeps the round for the next take after
+    # all if this process dies before it has read the answer, or if an exception leads to `retract` before the return.
 
     def take(self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]) -> T:
         self._check_open()
