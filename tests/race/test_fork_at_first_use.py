@@ -17,10 +17,13 @@ SLOW = """
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <unistd.h>
-int slow = 0;
+int slow = 0, is_inside = 0;
 int __register_atfork(void (*prepare)(void), void (*parent)(void), void (*child)(void), void* handle) {
   int (*real)(void (*)(void), void (*)(void), void (*)(void), void*) = dlsym(RTLD_NEXT, "__register_atfork");
-  if (slow) usleep(1000000);
+  if (slow) {
+    is_inside = 1;
+    usleep(1000000);
+  }
   return real(prepare, parent, child, handle);
 }
 """
@@ -32,11 +35,13 @@ import numpy as np
 from gradquorum import _native
 reducer = _native.SparseReducer("float32", "float32", "SUM", 2)
 apply = lambda: reducer.block(np.arange(5000), np.ones((5000, 1), np.float32), 1.0, False, False)
-slow = ctypes.c_int.in_dll(ctypes.CDLL(None), "slow")
+slow, is_inside = (ctypes.c_int.in_dll(ctypes.CDLL(None), name) for name in ("slow", "is_inside"))
 slow.value = 1
 first = threading.Thread(target=apply)
 first.start()
-time.sleep(0.3)
+# Not at any other moment: AddressSanitizer's own allocator hangs in a child if a thread was in it at the fork.
+while not is_inside.value and os.path.exists(f"/proc/self/task/{first.native_id}"):
+    time.sleep(0.001)
 child = os.fork()
 if child == 0:
     slow.value = 0
