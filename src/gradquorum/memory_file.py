@@ -28,6 +28,11 @@ __all__ = ["MemoryFile", "MemoryHandle", "make_sealed", "map_private", "map_shar
 
 T = TypeVar("T")
 
+# Linux's own numbers: a Python that was built for an old C library, as conda's is, does not have their names.
+_MEMFD_FLAGS = 0x1 | 0x2  # MFD_CLOEXEC, MFD_ALLOW_SEALING
+_F_ADD_SEALS = 1033
+_SEALS = 0x1 | 0x2 | 0x4  # F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW
+
 _entered: dict[tuple[str, int], int] = {}
 """The names of memory and the threads that are in `MemoryFile.exclusively`, and the descriptor each has locked."""
 
@@ -56,10 +61,10 @@ def make_sealed(name: str, num_bytes: int, *, reserve: bool) -> int:
     import fcntl
 
     try:
-        descriptor = os.memfd_create(name, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        descriptor = _create_memfd(name)
         try:
             os.posix_fallocate(descriptor, 0, num_bytes) if reserve else os.ftruncate(descriptor, num_bytes)
-            fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL)
+            fcntl.fcntl(descriptor, _F_ADD_SEALS, _SEALS)
         except BaseException:
             os.close(descriptor)
             raise
@@ -67,6 +72,21 @@ def make_sealed(name: str, num_bytes: int, *, reserve: bool) -> int:
         raise ResourceExhaustedError(
             f"no shared memory: {error}; nothing has changed", needed_bytes=num_bytes
         ) from error
+    return descriptor
+
+
+def _create_memfd(name: str) -> int:
+    """Return a new memfd, straight from the C library if this Python was built without `os.memfd_create`."""
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create(name, _MEMFD_FLAGS)
+    import ctypes
+
+    create = getattr(ctypes.CDLL(None, use_errno=True), "memfd_create", None)
+    if create is None:
+        raise GradQuorumError("several processes need memfd_create, which glibc has from 2.27 on and this one has not")
+    descriptor: int = create(os.fsencode(name), _MEMFD_FLAGS)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return descriptor
 
 

@@ -146,7 +146,7 @@ def test_table_is_not_truncated_by_anybody():
             with pytest.raises(PermissionError):
                 os.ftruncate(descriptor, size)
         with pytest.raises(PermissionError):
-            fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, fcntl.F_SEAL_WRITE)
+            fcntl.fcntl(descriptor, 1033, 0x8)  # F_ADD_SEALS, F_SEAL_WRITE: not every Python has the names
     finally:
         os.close(descriptor)
     table[-1] = 1.0

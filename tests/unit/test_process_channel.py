@@ -33,7 +33,7 @@ def pair():
 
 def test_messages_and_descriptors_arrive_in_order(pair):
     one, two = pair
-    descriptor = os.memfd_create("test")
+    descriptor = os.open(__file__, os.O_RDONLY)
     one.send(b"first", descriptor)
     one.send(b"")
     one.send(b"x" * 40_000)
@@ -84,7 +84,7 @@ def test_what_was_read_ahead_can_be_polled_for_no_more(pair):
 
 def test_descriptor_after_what_was_read_ahead_arrives(pair):
     one, two = pair
-    descriptor = os.memfd_create("test")
+    descriptor = os.open(__file__, os.O_RDONLY)
     one.send(b"first")
     one.send(b"late")
     assert two.receive(ahead=True) == b"first"

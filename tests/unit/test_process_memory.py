@@ -15,13 +15,26 @@ from tests.process.leftovers import descriptors
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="several processes need Linux")
 if sys.platform == "linux":
+    import fcntl
+    import resource
+
     from gradquorum.targets.process.lending import Blocks
     from gradquorum.targets.process.memory import SharedMemory, as_bytes, make_memory
     from gradquorum.targets.process.parts import LEND_FROM_BYTES
 
 
+@pytest.fixture(params=["as it is", "as conda's"])
+def python(request, monkeypatch):
+    """Takes away what a Python lacks that was built for an old C library."""
+    if request.param == "as conda's":
+        for module in (os, fcntl):
+            for name in dir(module):
+                if name.startswith(("memfd_", "MFD_", "F_SEAL_", "F_ADD_SEALS")):
+                    monkeypatch.delattr(module, name)
+
+
 @pytest.fixture
-def descriptor():
+def descriptor(python):
     found = make_memory(8192)
     yield found
     os.close(found)
@@ -32,6 +45,17 @@ def test_sealed_memory_neither_shrinks_nor_grows(descriptor, size):
     with pytest.raises(OSError):
         os.ftruncate(descriptor, size)
     assert os.fstat(descriptor).st_size == 8192
+
+
+def test_memory_is_not_inherited_and_none_is_made_without_a_free_descriptor(descriptor):
+    assert not os.get_inheritable(descriptor)
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))  # those that are open stay so
+    try:
+        with pytest.raises(gq.ResourceExhaustedError, match="Too many open files"):
+            make_memory(8192)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
 def test_shared_mappings_see_each_other_and_a_private_one_does_not_write_through(descriptor):
