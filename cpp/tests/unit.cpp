@@ -368,6 +368,15 @@ void test_pool() {
   CHECK(pool.stats().live_bytes == 0);
 }
 
+void test_sanitizer_sees_the_first_byte_behind_a_buffer() {
+#if defined(GRADQUORUM_ASAN)
+  for (const std::size_t size : {1u, 64u, 1029u, (5u << 20) - 8}) {
+    const gq::Buffer buffer(size);
+    CHECK(__asan_region_is_poisoned(buffer.bytes(), size + 1) == buffer.bytes() + size);
+  }
+#endif
+}
+
 }  // namespace
 
 int main() {
@@ -383,5 +392,6 @@ int main() {
   test_packed();
   test_split();
   test_pool();
+  test_sanitizer_sees_the_first_byte_behind_a_buffer();
   std::puts("unit: good");
 }

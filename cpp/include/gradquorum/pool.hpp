@@ -21,14 +21,20 @@
 #include <pthread.h>
 #endif
 
+#if defined(__SANITIZE_ADDRESS__)
+#define GRADQUORUM_ASAN
+#elif defined(__has_feature)  // Clang's way to say it.
+#if __has_feature(address_sanitizer)
+#define GRADQUORUM_ASAN
+#endif
+#endif
+#if defined(GRADQUORUM_ASAN)
+#include <sanitizer/asan_interface.h>
+#endif
+
 namespace gradquorum {
 
-#if defined(__has_feature)  // Clang's way to say __SANITIZE_ADDRESS__.
-#if __has_feature(address_sanitizer)
-#define GRADQUORUM_FINDS_USE_AFTER_FREE
-#endif
-#endif
-#if defined(__SANITIZE_ADDRESS__) || defined(GRADQUORUM_FINDS_USE_AFTER_FREE)
+#if defined(GRADQUORUM_ASAN)
 inline constexpr bool pool_keeps = false;  // Reuse would hide a use after free.
 #else
 inline constexpr bool pool_keeps = true;
@@ -73,6 +79,9 @@ class MemoryPool {
     void* piece = from_system(capacity);
     if (piece == nullptr && trim() > 0) piece = from_system(capacity);
     if (piece == nullptr) throw std::bad_alloc();
+#if defined(GRADQUORUM_ASAN)  // Rounding up would hide an overrun.
+    ASAN_POISON_MEMORY_REGION(static_cast<unsigned char*>(piece) + bytes, capacity - bytes);
+#endif
     const std::lock_guard<std::mutex> lock(mutex_);
     used_at_[index] = ++clock_;
     count_live(capacity);
@@ -81,6 +90,9 @@ class MemoryPool {
 
   /// Takes a piece back. Never fails.
   void release(void* piece, std::size_t capacity) noexcept {
+#if defined(GRADQUORUM_ASAN)
+    ASAN_UNPOISON_MEMORY_REGION(piece, sizeof(Free));
+#endif
     Free* dropped = nullptr;
     {
       const std::lock_guard<std::mutex> lock(mutex_);
