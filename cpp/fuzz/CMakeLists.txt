@@ -18,6 +18,7 @@ foreach(source IN LISTS sources)
   add_executable(fuzz_${name} ${source})
   target_include_directories(fuzz_${name} PRIVATE "${CMAKE_CURRENT_SOURCE_DIR}/../include" "${CMAKE_CURRENT_SOURCE_DIR}/../tests")
   target_link_libraries(fuzz_${name} PRIVATE Threads::Threads)
+  target_compile_definitions(fuzz_${name} PRIVATE FUZZING_BUILD_MODE_UNSAFE_FOR_PRODUCTION)  # See threshold.hpp.
   target_compile_options(fuzz_${name} PRIVATE -O1 -ffp-contract=off -Wall -Wextra ${sanitizers})
   target_link_options(fuzz_${name} PRIVATE ${sanitizers})
 endforeach()

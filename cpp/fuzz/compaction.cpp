@@ -12,7 +12,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
         log.offers.push_back(decode_offer(bytes, log.spec, log.width));
         log.blocks.push_back(block_of(log.spec, log.offers.back(), log.width, false));
       }
-      log.check();
+      log.check(i + 1 == times && bytes.flag());
     }
   }
   check_pool();

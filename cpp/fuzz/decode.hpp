@@ -7,6 +7,7 @@
 #include <cstdint>
 #include <cstdlib>
 #include <cstring>
+#include <iterator>
 #include <limits>
 #include <memory>
 #include <utility>
@@ -62,17 +63,30 @@ inline std::int64_t decode_id(Bytes& bytes, std::size_t kind) {
   }
 }
 
-inline constexpr std::size_t fuzz_widths[] = {0, 1, 2, 3, 4, 5, 7, 8, 9, 16, 17, 33};
+inline constexpr std::size_t fuzz_widths[] = {0, 1, 2, 3, 4, 5, 7, 8, 9, 16, 17, 32, 33, 64, 265};
+
+/// So many ids from a few bytes: in one to four clusters, which may lie far apart, and are dense or sparse within.
+inline std::vector<std::int64_t> decode_many_ids(Bytes& bytes, std::size_t kind, std::size_t count) {
+  std::vector<std::uint64_t> firsts(1 + bytes.below(4));
+  for (std::uint64_t& first : firsts) first = static_cast<std::uint64_t>(decode_id(bytes, kind));
+  const std::uint64_t spread = std::uint64_t{256} >> bytes.below(9) << 8 * bytes.below(4);
+  Random random(bytes.below(256));
+  std::vector<std::int64_t> ids(count);
+  for (std::int64_t& id : ids) {
+    const std::uint64_t first = firsts[random.below(firsts.size())];
+    id = static_cast<std::int64_t>(first + random.below(spread));
+  }
+  return ids;
+}
 
 /// One gradient of rows of this width. Values are any bits: NaN, infinities, subnormals.
 inline Offer decode_offer(Bytes& bytes, const gq::Spec& spec, std::size_t width) {
   Offer offer;
   const std::size_t kind = bytes.below(6);
   const std::size_t order = bytes.below(3);
-  const std::size_t rows = bytes.below(16) * (bytes.below(4) == 0 ? 16 : 1);
-  const bool many = rows > 16;  // Then values repeat, so that the input stays short.
-  for (std::size_t i = 0; i < rows; ++i)
-    offer.ids.push_back(many ? static_cast<std::int64_t>(i * i * 7919 % 251) : decode_id(bytes, kind));
+  const std::size_t rows = bytes.below(16);
+  if (width <= 64 && bytes.below(3) == 0) offer.ids = decode_many_ids(bytes, kind, 16 * rows);
+  else std::generate_n(std::back_inserter(offer.ids), rows, [&] { return decode_id(bytes, kind); });
   if (order != 0) {
     std::sort(offer.ids.begin(), offer.ids.end());
     offer.ids.erase(std::unique(offer.ids.begin(), offer.ids.end()), offer.ids.end());
@@ -111,11 +125,15 @@ struct FuzzLog {
     return out;
   }
 
-  /// Merges what is in the log, and compares with the model.
-  void check() const {
+  /// Merges what is in the log, counts its ids, and compares with the model. With `consume`, for the last time.
+  void check(bool consume = false) const {
     const std::vector<const gq::Block*> all = log();
-    check_merged(spec, gq::merge_log(spec, all.data(), all.size(), width, static_cast<std::int64_t>(offers.size())),
-                 model_of(spec, offers, width), width);
+    const Expected expected = model_of(spec, offers, width);
+    const std::size_t distinct = gq::distinct_rows(all.data(), all.size());
+    if (expected.ids.size() <= gq::IdSet::capacity && (expected.ids.empty() || expected.ids[0] >= 0))
+      CHECK(distinct == expected.ids.size());
+    const auto count = static_cast<std::int64_t>(offers.size());
+    check_merged(spec, gq::merge_log(spec, all.data(), all.size(), width, count, consume), expected, width);
   }
 
   /// Puts the compaction of the first blocks in their place.

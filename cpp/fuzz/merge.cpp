@@ -6,7 +6,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   {
     const bool foreign = bytes.below(8) == 0;
     const FuzzLog log(bytes);
-    log.check();
+    log.check(!foreign && bytes.flag());
     if (foreign) {  // A block of another spec or width: an exception, or a result of the right form.
       gq::Spec other = decode_spec(bytes);
       const std::size_t width = fuzz_widths[bytes.below(std::size(fuzz_widths))];

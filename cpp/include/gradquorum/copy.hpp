@@ -11,25 +11,26 @@
 #include "gradquorum/dtype.hpp"
 #include "gradquorum/pool.hpp"
 #include "gradquorum/threads.hpp"
+#include "gradquorum/threshold.hpp"
 
 namespace gradquorum {
 
 /// Bytes that one thread handles at a time.
-inline constexpr std::size_t piece_bytes = std::size_t{1} << 18;
+inline constexpr std::size_t piece_bytes = threshold(1 << 18);
 /// The same within an apply: no thread waits so long for the last piece of another that it falls asleep.
 inline constexpr std::size_t short_piece_bytes = piece_bytes / 4;
 /// From this many bytes on, rows are asked for ahead of their use.
-inline constexpr std::size_t fetch_bytes = std::size_t{1} << 19;
+inline constexpr std::size_t fetch_bytes = threshold(1 << 19);
 /// From this many bytes on, results are written around the caches.
-inline constexpr std::size_t stream_bytes = std::size_t{1} << 22;
+inline constexpr std::size_t stream_bytes = threshold(1 << 22);
 /// About what the caches keep of a log.
-inline constexpr std::size_t cache_bytes = std::size_t{1} << 24;
+inline constexpr std::size_t cache_bytes = threshold(1 << 24);
 /// From this many bytes on, work on a result is spread over threads.
-inline constexpr std::size_t spread_bytes = std::size_t{1} << 20;
+inline constexpr std::size_t spread_bytes = threshold(1 << 20);
 /// From this many bytes on, copying a gradient is spread over helpers that are awake and have nothing to do, ...
-inline constexpr std::size_t spread_copy_bytes = std::size_t{1} << 19;
+inline constexpr std::size_t spread_copy_bytes = threshold(1 << 19);
 /// ... and from here on they are woken for it.
-inline constexpr std::size_t wake_copy_bytes = std::size_t{1} << 21;
+inline constexpr std::size_t wake_copy_bytes = threshold(1 << 21);
 
 /// True if a copy would not stay in the caches until it is merged: it is large, or much is held beside it.
 inline bool streaming_pays(std::size_t bytes) {

@@ -15,6 +15,7 @@
 #include "gradquorum/pool.hpp"
 #include "gradquorum/reduce.hpp"
 #include "gradquorum/threads.hpp"
+#include "gradquorum/threshold.hpp"
 
 namespace gradquorum {
 
@@ -101,7 +102,7 @@ inline Buffer sum_dense(const Spec& spec, const DenseBlock* const* blocks, std::
   const bool weighted = spec.reduction == Reduction::mean_by_weight;
   const std::size_t item = item_bytes(result);
   Buffer out(checked_mul(num_elements, item));
-  const std::size_t run = dense_run * 8;
+  const std::size_t run = threshold(dense_run * 8);
   const bool spread = out.size() >= spread_bytes / 4;
   ThreadPool::run(spread ? spec.num_threads : 1, (num_elements + run - 1) / run, [&](std::size_t i) {
     with_types(spec.storage, spec.accumulate, [&](auto types) {

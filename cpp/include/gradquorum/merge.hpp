@@ -19,6 +19,7 @@
 #include "gradquorum/block.hpp"
 #include "gradquorum/partition.hpp"
 #include "gradquorum/sort.hpp"
+#include "gradquorum/threshold.hpp"
 
 namespace gradquorum {
 
@@ -155,13 +156,14 @@ class Merger {
     const std::size_t bytes = partition_.num_rows() * row_bytes_;
     if (bytes < fetch_bytes) return Fetch::nothing;
     const bool short_rows = row_bytes_ >= 128 && row_bytes_ < burst_bytes;  // Still shorter ones do not wait for memory.
-    return short_rows && bytes >= cache_bytes && partition_.num_spans() >= 32 ? Fetch::bursts : Fetch::rows;
+    return short_rows && bytes >= cache_bytes && partition_.num_spans() >= threshold(32) ? Fetch::bursts : Fetch::rows;
   }
 
   /// True if ranges are many, also for each thread, and their spans so long that it costs little to visit them twice.
   bool orders_late() const {
     if (options_.consume) return false;  // Ordering allocates, and nothing may fail once values are gone.
-    return partition_.num_spans() <= 256 && partition_.num_ranges() / 8 >= std::max<std::size_t>(4, spec_.num_threads);
+    return partition_.num_spans() <= 256 &&
+           partition_.num_ranges() / threshold(8) >= std::max<std::size_t>(4, spec_.num_threads);
   }
 
   /// Memory for the order, or the thin sums, of so many rows.

@@ -12,17 +12,19 @@
 #include "gradquorum/sketch.hpp"
 #include "gradquorum/sort.hpp"
 #include "gradquorum/threads.hpp"
+#include "gradquorum/threshold.hpp"
 
 namespace gradquorum {
 
 /// Rows that one range should hold: what is needed to order them then fits the second-level cache.
-inline constexpr std::size_t range_rows = 8192;
+inline constexpr std::size_t range_rows = threshold(8192);
 
 /// Rows that each block should have in a range, on average: finding them there takes as long as ordering several.
-inline constexpr std::size_t span_rows = 16;
+inline constexpr std::size_t span_rows = threshold(16);
 
 /// Ids that are looked at for each range to choose their borders.
 inline constexpr std::size_t samples_per_range = 8;
+static_assert(samples_per_range <= range_rows, "a sample has no row twice");
 
 /// The blocks of a log that have rows, and ranges of ids that cut each of them.
 class Partition {
@@ -140,7 +142,7 @@ class Partition {
     begins_ = Buffer(checked_mul(checked_mul(num_ranges_, num_spans_), sizeof(std::size_t)));
     before_ = Buffer((num_ranges_ + 1) * sizeof(std::size_t));
     std::size_t* const before = before_.as<std::size_t>();
-    ThreadPool::run(num_ranges_ * num_spans_ >= 4096 ? num_threads : 1, num_ranges_, [&](std::size_t r) {
+    ThreadPool::run(num_ranges_ * num_spans_ >= threshold(4096) ? num_threads : 1, num_ranges_, [&](std::size_t r) {
       std::size_t sum = 0;
       for (std::size_t b = 0; b < num_spans_; ++b) {
         const Span& span = spans()[b];

@@ -7,6 +7,7 @@
 #include <cstring>
 
 #include "gradquorum/pool.hpp"
+#include "gradquorum/threshold.hpp"
 
 namespace gradquorum {
 
@@ -26,7 +27,7 @@ inline std::uint64_t hash_id(std::int64_t id, std::uint64_t salt) {
 class IdSet {
  public:
   /// Most ids that it holds: those of the largest block without a sketch.
-  static constexpr std::size_t capacity = 2047;
+  static constexpr std::size_t capacity = threshold(2048) - 1;
 
   /// Throws std::bad_alloc.
   IdSet() : table_(num_places * sizeof(std::uint64_t)) { std::memset(table_.bytes(), 0, table_.size()); }
@@ -64,7 +65,7 @@ class IdSet {
 class IdSketch {
  public:
   /// Blocks of fewer rows have no sketch: it would take too much beside them, and their ids are soon hashed again.
-  static constexpr std::size_t from_rows = 2048;
+  static constexpr std::size_t from_rows = IdSet::capacity + 1;
 
   /// The sketch of no ids, to add some to. Throws std::bad_alloc.
   static IdSketch blank() {
