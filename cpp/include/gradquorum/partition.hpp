@@ -23,7 +23,7 @@ inline constexpr std::size_t range_rows = threshold(8192);
 inline constexpr std::size_t span_rows = threshold(16);
 
 /// Ids that are looked at for each range to choose their borders.
-inline constexpr std::size_t samples_per_range = 8;
+inline constexpr std::size_t samples_per_range = threshold(8);
 static_assert(samples_per_range <= range_rows, "a sample has no row twice");
 
 /// The blocks of a log that have rows, and ranges of ids that cut each of them.
