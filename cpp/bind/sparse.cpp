@@ -18,6 +18,10 @@ struct SparseBlock {
 
 using SparseLog = Log<SparseBlock, gq::Block>;
 
+/// So many ids of lent values are read with the GIL: in some 25 microseconds, less than it takes to hand it to a thread
+/// that sleeps and to get it back. A server whose threads did that for each gradient left its cores idle.
+constexpr std::size_t locked_ids = 8192;
+
 /// True if the dims after the first are those of a tuple.
 bool ends_in(const ArrayIn& values, nb::handle row_shape) {
   if (!PyTuple_Check(row_shape.ptr()) || values.ndim() != 1 + static_cast<std::size_t>(PyTuple_Size(row_shape.ptr())))
@@ -212,8 +216,12 @@ class SparseReducer {
     const std::size_t bytes = gq::checked_mul(gradient.num_rows, gq::checked_add(row_bytes, sizeof(std::int64_t)));
     if (lends) gradient.lender = lend(std::move(memory));
     SparseBlock out;
-    const UnlockedFor unlocked(bytes);
-    out.core = gq::make_block(bound_.spec, gradient);
+    std::optional<UnlockedFor> unlocked;
+    const auto unlock = [&] {
+      if (!unlocked) unlocked.emplace(bytes);
+    };
+    if (!lends || gradient.num_rows > locked_ids) unlock();
+    out.core = gq::make_block(bound_.spec, gradient, unlock);
     return out;
   }
 

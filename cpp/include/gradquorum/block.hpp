@@ -116,7 +116,9 @@ inline void order_block(const Spec& spec, const Gradient& gradient, Buffer ids, 
 }
 
 /// Puts a gradient in order and copies it, or keeps lent values. Throws std::bad_alloc; then nothing has changed.
-inline Block make_block(const Spec& spec, const Gradient& gradient) {
+/// Calls `before_values` once, unless it reads none of them, which only shows when it has read the ids.
+template <class BeforeValues>
+Block make_block(const Spec& spec, const Gradient& gradient, BeforeValues&& before_values) {
   const FloatModes modes;
   Block block;
   block.width = gradient.width;
@@ -124,7 +126,9 @@ inline Block make_block(const Spec& spec, const Gradient& gradient) {
   block.weight = gradient.weight;
   const std::size_t bytes = checked_mul(checked_mul(gradient.num_rows, gradient.width), item_bytes(spec.storage));
   Buffer ids(checked_mul(gradient.num_rows, sizeof(std::int64_t)));
-  if (!GRADQUORUM_DISPATCH(copy_ids(gradient.ids, gradient.num_rows, ids.as<std::int64_t>()))) {
+  const bool ascending = GRADQUORUM_DISPATCH(copy_ids(gradient.ids, gradient.num_rows, ids.as<std::int64_t>()));
+  if (!ascending || gradient.lender == nullptr || gradient.check_finite) before_values();
+  if (!ascending) {
     order_block(spec, gradient, std::move(ids), block);
     return block;
   }
@@ -143,6 +147,11 @@ inline Block make_block(const Spec& spec, const Gradient& gradient) {
   block.values = block.owned.bytes();
   block.finite = copy_values(spec, gradient.values, block.owned.bytes(), bytes, gradient.check_finite, sketch);
   return block;
+}
+
+/// The same with nothing before.
+inline Block make_block(const Spec& spec, const Gradient& gradient) {
+  return make_block(spec, gradient, [] {});
 }
 
 }  // namespace gradquorum

@@ -1,0 +1,58 @@
+"""Which calls of the native engine let other threads run: those that take longer than handing the GIL over does."""
+
+import sys
+import threading
+import time
+
+import numpy as np
+import pytest
+
+from gradquorum.engine import ReducerSpec, get_engine
+from tests.support import TIMEOUT, available_engines
+
+pytestmark = pytest.mark.skipif("native" not in available_engines(), reason="NumPy decides for the reference engine")
+
+FLOAT32 = np.dtype(np.float32)
+
+
+def lets_another_thread_run(call, seconds):
+    """Whether a thread that wants the GIL gets it while `call` is repeated for so long; nobody is forced to yield."""
+    gate, has_run, before = threading.Lock(), [], sys.getswitchinterval()
+    thread = threading.Thread(target=lambda: has_run.append(gate.acquire()))
+    gate.acquire()
+    sys.setswitchinterval(10 * TIMEOUT)
+    try:
+        thread.start()
+        time.sleep(0.05)  # whoever began to wait for the GIL with the old interval has had it
+        until = time.monotonic() + seconds
+        gate.release()
+        while not has_run and time.monotonic() < until:
+            call()
+        return bool(has_run)
+    finally:
+        sys.setswitchinterval(before)
+        thread.join()
+
+
+def making_of_block(ids, lend, check_finite=False):
+    reducer = get_engine("native").sparse_reducer(ReducerSpec(FLOAT32, FLOAT32, "MEAN", 1))
+    values = np.ones((len(ids), 64), FLOAT32)
+    return lambda: reducer.block(ids, values, lend=lend, check_finite=check_finite)
+
+
+@pytest.mark.parametrize(
+    ("ids", "lend", "check_finite"),
+    [
+        pytest.param(np.arange(4096), False, False, id="copied"),
+        pytest.param(np.arange(4096), True, True, id="looked at"),
+        pytest.param(np.arange(4096)[::-1].copy(), True, False, id="put in order"),
+        pytest.param(np.arange(8193), True, False, id="lent with many ids"),
+    ],
+)
+def test_other_threads_run_during_work_on_a_large_gradient(ids, lend, check_finite):
+    assert lets_another_thread_run(making_of_block(ids, lend, check_finite), TIMEOUT)
+
+
+@pytest.mark.parametrize(("num_rows", "lend"), [(8, False), (8192, True)])
+def test_gil_is_kept_where_there_is_little_to_do(num_rows, lend):
+    assert not lets_another_thread_run(making_of_block(np.arange(num_rows), lend), 0.1)
