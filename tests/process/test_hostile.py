@@ -1,6 +1,5 @@
 """CASES H3, H5, H6: clients that send nonsense, too much, too little, or nothing. Nothing is ever unpickled."""
 
-import ast
 import contextlib
 import itertools
 import os
@@ -28,7 +27,6 @@ MIB = 1 << 20
 MOST_GROWTH = 16 * MIB
 if "ASAN_OPTIONS" in os.environ:
     MOST_GROWTH *= 2  # AddressSanitizer keeps what was freed for a while, to find who still uses it
-SOURCES = Path(gq.__file__).parent / "targets" / "process"
 
 
 @pytest.fixture
@@ -322,62 +320,8 @@ def test_h6_memory_that_a_client_rewrites_harms_only_its_own_gradient(server, mo
 # Nothing is ever unpickled
 
 
-UNPICKLERS = {
-    "pickle",
-    "cPickle",
-    "_pickle",
-    "marshal",
-    "shelve",
-    "dill",
-    "cloudpickle",
-    "joblib",
-    "ForkingPickler",
-    "loads",
-}
-
-
-def names_in(tree):
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Import):
-            yield from (part for alias in node.names for part in alias.name.split("."))
-        elif isinstance(node, ast.ImportFrom):
-            yield from (node.module or "").split(".")
-            yield from (alias.name for alias in node.names)
-        elif isinstance(node, ast.Attribute):
-            yield node.attr
-        elif isinstance(node, ast.Name):
-            yield node.id
-
-
-def makes_objects(tree):
-    """Whether anything calls `eval`, `exec`, a `load`, or the `recv` of a connection, which unpickles."""
-    for node in ast.walk(tree):
-        if not isinstance(node, ast.Call):
-            continue
-        name = node.func.attr if isinstance(node.func, ast.Attribute) else getattr(node.func, "id", "")
-        if name in {"eval", "exec", "load"} or (name == "recv" and not node.args):  # that of a socket takes a size
-            return True
-    return False
-
-
-@pytest.mark.parametrize("path", sorted(SOURCES.rglob("*.py")), ids=lambda path: path.name)
-def test_nothing_in_the_process_target_can_unpickle(path):
-    tree = ast.parse(path.read_text())
-    assert UNPICKLERS & set(names_in(tree)) == set()
-    assert not makes_objects(tree)
-
-
-@pytest.mark.parametrize(
-    "text",
-    ["import pickle", "from multiprocessing.reduction import ForkingPickler", "c.recv()", "pickle.loads(b)", "eval(x)"],
-)
-def test_search_for_what_can_unpickle_finds_it(text):
-    tree = ast.parse(text)
-    assert UNPICKLERS & set(names_in(tree)) or makes_objects(tree)
-
-
 def test_unpickling_is_never_called_while_clients_talk(server, monkeypatch):
-    """Not by what we call, either."""
+    """Not by what we call, either; `tests/unit/test_no_unpickling.py` searches what we wrote."""
     import pickle
     from multiprocessing import connection
 

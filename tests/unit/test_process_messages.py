@@ -13,12 +13,13 @@ from gradquorum.specs import Options, RoundSpec
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="several processes need Linux")
 if sys.platform == "linux":
     from gradquorum.targets.process import messages as m
-    from gradquorum.targets.process.encoding import FROM_CLIENT, FROM_SERVER, encode, from_worker, to_worker
+    from gradquorum.targets.process.encoding import FROM_CLIENT, FROM_SERVER, encode
     from gradquorum.targets.process.failures import to_error, to_failure
     from gradquorum.targets.process.memory import SharedMemory
     from gradquorum.targets.process.parts import arrays_of, gradient_parts, write
     from gradquorum.targets.process.specs import from_spec, to_spec
     from gradquorum.targets.process.states import pack, unpack
+    from gradquorum.targets.texts import from_worker, to_worker
     from gradquorum.validation import check_dense, check_sparse
 
 

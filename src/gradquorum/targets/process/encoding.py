@@ -1,7 +1,4 @@
-"""How messages become bytes and are read again, who may send which, and how texts and workers' names travel in them.
-
-Texts travel as UTF-8 in which lone surrogates are let pass, as Python lets them pass.
-"""
+"""How messages become bytes and are read again, and who may send which."""
 
 from __future__ import annotations
 
@@ -11,16 +8,7 @@ from msgspec import Struct
 from gradquorum.errors import InvalidArgumentError
 from gradquorum.targets.process import messages as m
 
-__all__ = [
-    "FROM_CLIENT",
-    "FROM_SERVER",
-    "encode",
-    "encode_request",
-    "from_text",
-    "from_worker",
-    "to_text",
-    "to_worker",
-]
+__all__ = ["FROM_CLIENT", "FROM_SERVER", "encode", "encode_request"]
 
 FROM_CLIENT = msgspec.msgpack.Decoder(
     m.Hello
@@ -86,36 +74,3 @@ def encode_request(message: Struct) -> bytes:
                 "was sent to the server; take shorter names, or several groups"
             ) from None
     return data
-
-
-def to_text(text: str) -> bytes:
-    """Return a text as it travels."""
-    return text.encode("utf-8", "surrogatepass")
-
-
-def from_text(text: bytes) -> str:
-    """Return a text that has travelled.
-
-    Raises:
-        UnicodeDecodeError: it is none (a ValueError).
-    """
-    return text.decode("utf-8", "surrogatepass")
-
-
-def to_worker(worker: int | str) -> bytes:
-    """Return a worker's identity as it travels: integers of any size, and apart from texts of digits."""
-    return b"s" + to_text(worker) if isinstance(worker, str) else b"i%x" % worker
-
-
-def from_worker(worker: bytes) -> int | str:
-    """Return a worker's identity that has travelled.
-
-    Raises:
-        ValueError: it is none.
-    """
-    kind, rest = worker[:1], worker[1:]
-    if kind == b"s":
-        return from_text(rest)
-    if kind != b"i":
-        raise ValueError("a worker is an integer or a text")
-    return int(rest, 16)

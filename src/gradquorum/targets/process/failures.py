@@ -6,8 +6,8 @@ from typing import Any
 
 from gradquorum import errors
 from gradquorum.errors import GradQuorumError, ResourceExhaustedError
-from gradquorum.targets.process.encoding import from_text, from_worker, to_text, to_worker
 from gradquorum.targets.process.messages import MAX_TEXT_BYTES, Failure
+from gradquorum.targets.texts import from_text, from_worker, to_text, to_worker
 
 __all__ = ["to_error", "to_failure"]
 

@@ -10,8 +10,8 @@ from msgspec.structs import astuple
 from gradquorum.rounds.records import Overview
 from gradquorum.targets.process import messages as m
 from gradquorum.targets.process.client import client_of
-from gradquorum.targets.process.encoding import from_text, from_worker, to_text, to_worker
 from gradquorum.targets.process.hosted import HostedRound
+from gradquorum.targets.texts import from_text, from_worker, to_text, to_worker
 
 __all__ = ["look", "to_overviews"]
 

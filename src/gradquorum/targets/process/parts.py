@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 
 from gradquorum.engine.splitting import aligned
 from gradquorum.specs import DenseSpec, SparseSpec
-from gradquorum.targets.process.encoding import from_text, to_text
 from gradquorum.targets.process.messages import Part
+from gradquorum.targets.texts import from_text, to_text
 from gradquorum.validation import CheckedGradient, CheckedSparse
 
 __all__ = [

@@ -26,13 +26,13 @@ from gradquorum.targets.host import RoundHost
 from gradquorum.targets.interface import Terms
 from gradquorum.targets.process import messages as m
 from gradquorum.targets.process.channel import HEARTBEAT_SECONDS, BrokenChannel
-from gradquorum.targets.process.encoding import from_text, from_worker, to_text
 from gradquorum.targets.process.hosted import HostedRound
 from gradquorum.targets.process.overviews import to_overviews
 from gradquorum.targets.process.parts import LEND_FROM_BYTES, arrays_of, is_lent, late_error_of, num_gradient_bytes
 from gradquorum.targets.process.receipts import to_judged
 from gradquorum.targets.process.specs import from_spec, to_spec
 from gradquorum.targets.process.states import pack, unpack
+from gradquorum.targets.texts import from_text, from_worker, to_text
 from gradquorum.validation import CheckedDense, CheckedSparse, check_dense, check_sparse, empty_sparse, plain_sparse
 
 if TYPE_CHECKING:

@@ -16,10 +16,10 @@ from gradquorum.targets.interface import Terms
 from gradquorum.targets.process import messages as m
 from gradquorum.targets.process.client import Client
 from gradquorum.targets.process.connection import Connection
-from gradquorum.targets.process.encoding import to_worker
 from gradquorum.targets.process.parts import gradient_parts, is_lent, write
 from gradquorum.targets.process.receipts import to_receipt
 from gradquorum.targets.reducers import make_mergers, plainest
+from gradquorum.targets.texts import to_worker
 from gradquorum.validation import CheckedDense, CheckedGradient, CheckedSparse, plain_sparse
 
 __all__ = ["Sender"]

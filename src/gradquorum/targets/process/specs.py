@@ -11,8 +11,8 @@ from gradquorum.engine import available_engines
 from gradquorum.errors import InvalidArgumentError
 from gradquorum.specs import DenseSpec, Options, RoundSpec, SparseSpec
 from gradquorum.staleness import from_words, to_words
-from gradquorum.targets.process.encoding import from_text, to_text
 from gradquorum.targets.process.messages import MemberSpec, Spec
+from gradquorum.targets.texts import from_text, to_text
 
 __all__ = ["from_json", "from_spec", "to_json", "to_spec"]
 

@@ -23,10 +23,10 @@ from gradquorum.targets.interface import Terms
 from gradquorum.targets.process import messages as m
 from gradquorum.targets.process.client import Client
 from gradquorum.targets.process.connection import Connection
-from gradquorum.targets.process.encoding import from_text, to_text
 from gradquorum.targets.process.memory import SharedMemory, as_bytes
 from gradquorum.targets.process.parts import num_bytes_of, write
 from gradquorum.targets.process.sending import Sender
+from gradquorum.targets.texts import from_text, to_text
 
 __all__ = ["pack", "receive_state", "send_state", "unpack"]
 

@@ -12,11 +12,12 @@ from gradquorum.errors import no_descriptor
 from gradquorum.rounds.waiters import Deadline, Handle, Ticket
 from gradquorum.targets.interface import Merged
 from gradquorum.targets.process.channel import BrokenChannel, Channel
-from gradquorum.targets.process.encoding import FROM_CLIENT, encode, to_worker
+from gradquorum.targets.process.encoding import FROM_CLIENT, encode
 from gradquorum.targets.process.hosted import HostedRound
 from gradquorum.targets.process.memory import SharedMemory, as_bytes
 from gradquorum.targets.process.messages import Cancel, Detached, Queued, Take, Taken, Withdrawn
 from gradquorum.targets.process.parts import result_parts, write
+from gradquorum.targets.texts import to_worker
 from gradquorum.targets.waits import settle
 
 __all__ = ["INLINE_BYTES", "Taking"]

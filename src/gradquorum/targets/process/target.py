@@ -26,7 +26,7 @@ from gradquorum.targets.process import messages as m
 from gradquorum.targets.process.channel import BrokenChannel
 from gradquorum.targets.process.client import Client, client_of
 from gradquorum.targets.process.connection import Connection
-from gradquorum.targets.process.encoding import encode, from_text, from_worker, to_text, to_worker
+from gradquorum.targets.process.encoding import encode
 from gradquorum.targets.process.failures import to_error
 from gradquorum.targets.process.memory import as_bytes
 from gradquorum.targets.process.parts import arrays_of
@@ -35,6 +35,7 @@ from gradquorum.targets.process.sending import Sender
 from gradquorum.targets.process.specs import from_spec, to_spec
 from gradquorum.targets.process.states import receive_state, send_state
 from gradquorum.targets.process.waiting import Handover, WaitingTake
+from gradquorum.targets.texts import from_text, from_worker, to_text, to_worker
 from gradquorum.targets.waits import LongWait, TakeFuture, log_waiting, outcome_of
 from gradquorum.validation import CheckedGradient
 

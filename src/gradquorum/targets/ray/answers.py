@@ -104,7 +104,7 @@ class Answers:
         await self._life.in_thread(self._life.host.load_state, handle, state)
         if incarnation != self._life.incarnation:
             return self._life.void()
-        self._life.ground.load(self._life.host.round.snapshot(handle))
+        self._life.ground.adopt(self._life.host.round.snapshot(handle))
         is_recorded = await self._life.record()
         is_kept = self._life.disk is not None or incarnation == self._life.incarnation
         return None if is_recorded and is_kept else self._life.void()

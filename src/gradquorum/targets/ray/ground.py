@@ -198,7 +198,7 @@ class Ground:
             self._step, self._published, 0, [], 0, nothing, {}, (), [], dict(self.marks), dict(self._members)
         )
 
-    def load(self, snapshot: Snapshot) -> None:
+    def adopt(self, snapshot: Snapshot) -> None:
         """Let all that a snapshot has judged count as delivered: what it holds is still where it was loaded from."""
         self.marks = dict(snapshot.marks)
 

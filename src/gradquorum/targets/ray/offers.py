@@ -14,7 +14,7 @@ from gradquorum.targets.ray.incarnations import Incarnations
 from gradquorum.targets.ray.leases import Leases
 from gradquorum.targets.ray.records import Failure, Judged, Offer, Void
 from gradquorum.targets.ray.sessions import Session
-from gradquorum.targets.ray.wire import pack_judged, unpack_offers
+from gradquorum.targets.ray.wire import PackedAnswers, pack_judged, unpack_offers
 
 __all__ = ["Offers"]
 
@@ -33,7 +33,7 @@ class Offers:
 
     async def judge(
         self, by: tuple[Session, Handle] | None, token: bytes, offers: bytes, held: Sequence[Any]
-    ) -> bytes | Void:
+    ) -> PackedAnswers | Void:
         """Judge gradients, packed, of a handle.
 
         Args:

@@ -120,7 +120,7 @@ class SubmittingTarget:
         if call is not None:
             try:
                 answers = self._client.get(call)
-                answers = unpack_judged(answers) if type(answers) is bytes else answers
+                answers = answers if type(answers) is Void else unpack_judged(answers)
             except GradQuorumError as error:  # an answer: none has been judged, unless it says so
                 call = None
                 if isinstance(error, UnavailableError) and not error.outcome_known:

@@ -102,7 +102,7 @@ class Sender:
         try:
             client.coordinator.withdraw_offer.remote(client.token, prepared.number)
             answer = None if call is None else client.get(call, _WITHDRAW_SECONDS)
-            if type(answer) is not bytes:
+            if answer is None or type(answer) is Void:
                 return None
             receipt = self.receipt(prepared.terms, unpack_judged(answer)[0], thread, seen)
             return f"the gradient had been judged already: {receipt.status.name}"

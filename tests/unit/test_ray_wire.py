@@ -1,0 +1,56 @@
+"""What travels between the handles and actors of a round on Ray arrives as it was, whatever msgpack cannot hold."""
+
+import math
+
+import pytest
+from msgspec.structs import astuple
+
+import gradquorum as gq
+from gradquorum.receipts import ApplyReceipt, ApplyStatus
+from gradquorum.rounds.marks import NO_MARKS, Marks
+from gradquorum.targets.interface import Terms
+from gradquorum.targets.ray import wire
+from gradquorum.targets.ray.records import Entry, Failure, Judged, OfferedContent, Plan, Prepared, Told, Void
+
+LAST = 2**63 - 1
+
+
+@pytest.mark.parametrize("worker", [0, -5, 10**30, "7", "", "\udc80 \N{SNOWMAN}"], ids=ascii)
+def test_offer_keeps_its_worker_and_terms(worker):
+    terms = Terms(-LAST - 1, worker, LAST, 1e-320, True, 0.25)
+    told = Told((0, 2), 96, False, None, (4, 0)), Told((), 0, True, "\udcff: too wide", None)
+    (offer,) = wire.unpack_offers(b"me", wire.pack_offers([Prepared(3, told, terms, {0: {}, 2: {}})]))
+    assert (offer.key, offer.shards, astuple(offer.terms)) == ((b"me", 3), (0, 2), astuple(terms))
+    assert offer.parts[0].content == OfferedContent((b"me", 3), (0, 2), 96, False, (4, 0), ((worker, LAST),))
+    assert [(part.late_error, part.row_shape) for part in offer.parts] == [(None, (4, 0)), ("\udcff: too wide", None)]
+
+
+@pytest.mark.parametrize("terms", [Terms(None), Terms(0, "without a sequence")])
+def test_offer_without_a_sequence_names_nothing_to_send_again(terms):
+    prepared = Prepared(0, (Told((0,), 8, True, None, ()),), terms, {0: {}})
+    (offer,) = wire.unpack_offers(b"me", wire.pack_offers([prepared]))
+    assert (astuple(offer.terms), offer.parts[0].content.offered) == (astuple(terms), ())
+
+
+@pytest.mark.parametrize("status", ApplyStatus)
+@pytest.mark.parametrize("marks", [None, NO_MARKS, Marks(LAST, bytes(range(65)))], ids=["none", "empty", "full"])
+def test_receipt_keeps_its_numbers(status, marks):
+    receipts = ApplyReceipt(status, LAST, 2**64 - 1, 0), ApplyReceipt(ApplyStatus.DUPLICATE, 0, 0, 5, status)
+    packed = wire.pack_judged([Judged(receipt, 7, 6, marks) for receipt in receipts])
+    assert type(packed) is bytes
+    got = [(astuple(receipt), *rest) for receipt, *rest in wire.unpack_judged(packed)]
+    assert got == [(astuple(receipt), 7, 6, marks) for receipt in receipts]
+
+
+@pytest.mark.parametrize("other", [Failure(gq.DeadlineExceededError("full", have=1, need=2)), Void("it died")])
+def test_answers_among_which_one_is_no_receipt_are_left_to_ray(other):
+    answers = [Judged(ApplyReceipt(ApplyStatus.ACCEPTED, 0, 0, 1), 0, 0, None), other]
+    assert wire.unpack_judged(wire.pack_judged(list(answers))) == answers
+
+
+def test_plans_keep_keys_weights_and_shapes():
+    entries = Entry((b"", 0), math.inf, None), Entry((b"\xff" * 16, LAST), 0.1, (1, 3))
+    plans = [Plan(0, entries, (2, 3), 2), Plan(1, (), (), 0)]
+    got = wire.unpack_plans(wire.pack_plans(plans))
+    assert got == plans
+    assert got[0].entries[1].key == (b"\xff" * 16, LAST)
