@@ -65,6 +65,21 @@ def test_packed_block_lies_as_the_arrays_of_a_gradient_do(dtype, ids, row_shape)
         assert_same_bits(one, other)
 
 
+@pytest.mark.parametrize("shift", [0, 8], ids=["at a cache line", "elsewhere"])
+@pytest.mark.parametrize("num_rows", [4096, 4099])
+def test_large_block_is_packed_whole_and_nothing_beside_it_is_written(num_rows, shift):
+    """It is written around the caches, line by line, and what is left over as usual."""
+    ids, values = np.arange(num_rows), np.random.default_rng(0).random((num_rows, 33), np.float32)
+    made = reducer(values.dtype)
+    block = made.plain_block(ids, values, (33,), num_rows, 1.0, True, False)
+    memory = np.zeros(block.packed_bytes + 256, np.uint8)
+    begin = -memory.ctypes.data % 64 + 64 + shift
+    expected = memory.copy()
+    expected[begin : begin + block.packed_bytes] = packed(ids, values)
+    made.pack(block, memory[begin : begin + block.packed_bytes])
+    np.testing.assert_array_equal(memory, expected)
+
+
 @pytest.mark.parametrize("dtype", DTYPES + NARROW, ids=str)
 @pytest.mark.parametrize("order", [[0, 1, 2], [2, 0, 1], [1, 0, 1]], ids=repr)
 def test_arrays_in_memory_make_the_block_that_they_make_themselves(dtype, order):

@@ -38,13 +38,13 @@ inline bool streaming_pays(std::size_t bytes) {
 }
 
 /// Copies, and if asked looks for infinities and NaN; true if there is none. Calls `beside` once, if possible while
-/// other threads copy, and throws what that throws.
+/// other threads copy, and throws what that throws. `streams` asks to write around the caches whatever the size.
 template <class Beside>
 bool copy_values(const Spec& spec, const unsigned char* from, unsigned char* to, std::size_t bytes, bool check,
-                 Beside&& beside) {
+                 Beside&& beside, bool streams = false) {
   const std::size_t pieces = std::max<std::size_t>(1, (bytes + short_piece_bytes - 1) / short_piece_bytes);
   const bool aligned = reinterpret_cast<std::uintptr_t>(to) % 64 == 0;  // Others' memory need not be.
-  const bool stream = aligned && !check && streaming_pays(bytes);
+  const bool stream = aligned && !check && (streams || streaming_pays(bytes));
   std::atomic<bool> finite{true};
   ThreadPool::run(bytes >= spread_copy_bytes ? ThreadPool::spare(spec.num_threads) : 1, pieces, [&](std::size_t i) {
     if (i == 0) beside();

@@ -9,10 +9,14 @@
 #include "gradquorum/copy.hpp"
 #include "gradquorum/dtype.hpp"
 #include "gradquorum/pool.hpp"
+#include "gradquorum/threshold.hpp"
 
 namespace gradquorum {
 
 inline constexpr std::size_t packed_alignment = 64;
+/// From this many bytes on, values are packed around the caches. The memory was last read by another process, on whatever
+/// core: an ordinary store would first fetch each line from there.
+inline constexpr std::size_t packed_stream_bytes = threshold(1 << 19);
 
 /// Where the values of so many rows begin, in bytes. Throws std::bad_alloc if that is nowhere.
 inline std::size_t packed_values_at(std::size_t num_rows) {
@@ -31,7 +35,7 @@ inline void pack(const Spec& spec, const Block& block, unsigned char* to) {
   std::memcpy(to, block.ids.bytes(), block.num_rows * sizeof(std::int64_t));
   const std::size_t begin = packed_values_at(block.num_rows);
   const std::size_t bytes = packed_bytes(block) - begin;
-  if (bytes != 0) copy_values(spec, block.values, to + begin, bytes, false);
+  if (bytes != 0) copy_values(spec, block.values, to + begin, bytes, false, [] {}, bytes >= packed_stream_bytes);
 }
 
 /// What memory holds of a gradient of so many rows, more than none; false, and nothing is changed, if there is no room.
