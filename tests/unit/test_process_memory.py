@@ -6,6 +6,7 @@ import mmap
 import os
 import sys
 
+import ml_dtypes
 import numpy as np
 import pytest
 
@@ -20,7 +21,7 @@ if sys.platform == "linux":
 
     from gradquorum.targets.process.lending import Blocks
     from gradquorum.targets.process.memory import SharedMemory, as_bytes, make_memory
-    from gradquorum.targets.process.parts import LEND_FROM_BYTES
+    from gradquorum.targets.process.parts import LEND_FROM_BYTES, num_bytes_of, write, write_file
 
 
 @pytest.fixture(params=["as it is", "as conda's"])
@@ -88,6 +89,29 @@ def test_memory_is_counted_while_it_is_mapped():
     assert memory.num_bytes == 4096
     del array
     assert memory.num_bytes == 0
+
+
+@pytest.mark.parametrize("most", [5, 1 << 30], ids=["in pieces", "at once"])
+def test_arrays_lie_in_a_file_as_they_do_in_memory(most, monkeypatch):
+    pwrite = os.pwrite
+    monkeypatch.setattr(os, "pwrite", lambda descriptor, data, at: pwrite(descriptor, data[:most], at))
+    table = np.arange(60).reshape(6, 10)
+    arrays = [table.astype(ml_dtypes.bfloat16), np.array(2j), table.T, np.ones((3, 0)), table[0, ::3], np.ones(0)]
+    expected = bytearray(num_bytes_of(arrays))
+    write(expected, arrays)
+    with open(write_file(arrays), "rb") as file:
+        assert file.read() == expected
+
+
+def test_failed_writing_leaves_no_descriptor(monkeypatch):
+    def fail(*args):
+        raise OSError("no room")
+
+    before = [path for path in descriptors() if "memfd" in path]
+    monkeypatch.setattr(os, "pwrite", fail)
+    with pytest.raises(OSError, match="no room"):
+        write_file([np.ones(3)])
+    assert [path for path in descriptors() if "memfd" in path] == before
 
 
 def test_failed_mapping_leaves_no_descriptor(monkeypatch):

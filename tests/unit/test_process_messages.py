@@ -15,7 +15,6 @@ if sys.platform == "linux":
     from gradquorum.targets.process import messages as m
     from gradquorum.targets.process.encoding import FROM_CLIENT, FROM_SERVER, encode
     from gradquorum.targets.process.failures import to_error, to_failure
-    from gradquorum.targets.process.memory import SharedMemory
     from gradquorum.targets.process.parts import arrays_of, gradient_parts, write
     from gradquorum.targets.process.specs import from_spec, to_spec
     from gradquorum.targets.process.states import pack, unpack
@@ -160,7 +159,7 @@ def test_parts_that_do_not_fit_their_memory_are_refused(change):
 
 def packed(state):
     """Return the memory in which a state travels, and the bytes of its table."""
-    reply, descriptor = pack(state, SharedMemory())
+    reply, descriptor = pack(state)
     with os.fdopen(descriptor, "rb") as file:
         return np.frombuffer(file.read(reply.num_bytes), np.uint8).copy(), reply.table_bytes
 

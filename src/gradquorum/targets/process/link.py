@@ -67,7 +67,7 @@ class Link:
         self.session: Any = None
         """The `Session`, from when the client has said hello."""
         self.blocks = Blocks()
-        self.taking = Taking(channel, server.memory)
+        self.taking = Taking(channel)
         self.thread = server.thread(self._run, "connection")
         self.deadline: Deadline | None = None
         """Of the apply that has asked for a block, until it offers the gradient."""

@@ -8,6 +8,7 @@ sparse member lies as `AbstractSparseReducer.pack` writes it.
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -16,6 +17,7 @@ from numpy.typing import NDArray
 
 from gradquorum.engine.splitting import aligned
 from gradquorum.specs import DenseSpec, SparseSpec
+from gradquorum.targets.process.memory import make_memory
 from gradquorum.targets.process.messages import Part
 from gradquorum.targets.texts import from_text, to_text
 from gradquorum.validation import CheckedGradient, CheckedSparse
@@ -30,6 +32,7 @@ __all__ = [
     "num_gradient_bytes",
     "result_parts",
     "write",
+    "write_file",
 ]
 
 LEND_FROM_BYTES = 1 << 17
@@ -86,6 +89,27 @@ def write(memory: Any, arrays: Iterable[NDArray[Any]]) -> None:
         start = aligned(end)
         end = start + array.nbytes
         np.ndarray(array.shape, array.dtype, memory, start)[...] = array
+
+
+def write_file(arrays: Sequence[NDArray[Any]]) -> int:
+    """Return the descriptor of new shared memory in which arrays lie as `write` puts them. The caller closes it.
+
+    It is not mapped here: pages that are written once take twice as long through a mapping.
+
+    Raises:
+        ResourceExhaustedError: there is no memory, or no descriptor.
+    """
+    descriptor, end = make_memory(num_bytes_of(arrays)), 0
+    try:
+        for array in arrays:
+            end, left = aligned(end), array.ravel().view(np.uint8).data
+            while left:  # Linux writes at most 2 GiB at once
+                written = os.pwrite(descriptor, left, end)
+                end, left = end + written, left[written:]
+        return descriptor
+    except BaseException:
+        os.close(descriptor)
+        raise
 
 
 # Gradients

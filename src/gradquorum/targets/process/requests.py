@@ -266,7 +266,7 @@ def _ask(link: Link, message: m.Ask) -> Any:
         report = arrival_report(hosted.round.arrival_times(handle))
         return m.Arrivals(report.num_rounds, tuple(m.Quorum(*figures) for figures in report.quorums))
     if message.what == "state":
-        return pack(hosted.host.state(handle), link.server.memory)
+        return pack(hosted.host.state(handle))
     number = _NUMBERS.get(message.what)
     if number is None:
         raise InvalidArgumentError(f"expected one of {sorted(_NUMBERS)}, got {message.what!r}")

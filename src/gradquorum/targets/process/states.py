@@ -23,8 +23,8 @@ from gradquorum.targets.interface import Terms
 from gradquorum.targets.process import messages as m
 from gradquorum.targets.process.client import Client
 from gradquorum.targets.process.connection import Connection
-from gradquorum.targets.process.memory import SharedMemory, as_bytes
-from gradquorum.targets.process.parts import num_bytes_of, write
+from gradquorum.targets.process.memory import as_bytes
+from gradquorum.targets.process.parts import num_bytes_of, write, write_file
 from gradquorum.targets.process.sending import Sender
 from gradquorum.targets.texts import from_text, to_text
 
@@ -89,17 +89,14 @@ def unpack(memory: NDArray[np.uint8], table_bytes: int) -> dict[str, NDArray[Any
     return state
 
 
-def pack(state: Mapping[str, NDArray[Any]], memory: SharedMemory) -> tuple[m.State, int]:
+def pack(state: Mapping[str, NDArray[Any]]) -> tuple[m.State, int]:
     """Return the reply that announces a state, and the descriptor of the memory that holds it.
 
     Raises:
         ResourceExhaustedError: there is no shared memory.
     """
     arrays = _with_table(state)
-    num_bytes = num_bytes_of(arrays)
-    mapping, descriptor = memory.make(num_bytes)
-    write(as_bytes(mapping), arrays)
-    return m.State(num_bytes, len(arrays[0])), descriptor
+    return m.State(num_bytes_of(arrays), len(arrays[0])), write_file(arrays)
 
 
 def receive_state(client: Client, handle: int) -> dict[str, NDArray[Any]]:

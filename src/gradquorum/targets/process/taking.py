@@ -14,9 +14,9 @@ from gradquorum.targets.interface import Merged
 from gradquorum.targets.process.channel import BrokenChannel, Channel
 from gradquorum.targets.process.encoding import FROM_CLIENT, encode
 from gradquorum.targets.process.hosted import HostedRound
-from gradquorum.targets.process.memory import SharedMemory, as_bytes
+from gradquorum.targets.process.memory import as_bytes
 from gradquorum.targets.process.messages import Cancel, Detached, Queued, Take, Taken, Withdrawn
-from gradquorum.targets.process.parts import result_parts, write
+from gradquorum.targets.process.parts import result_parts, write, write_file
 from gradquorum.targets.texts import to_worker
 from gradquorum.targets.waits import settle
 
@@ -33,9 +33,8 @@ class Taking:
     Only the connection's thread calls this. Others read the public attributes.
     """
 
-    def __init__(self, channel: Channel, memory: SharedMemory) -> None:
+    def __init__(self, channel: Channel) -> None:
         self._channel = channel
-        self._memory = memory
         self._hosted: HostedRound | None = None
         self._ticket: Ticket | None = None
         """Until it has ended and cannot be given back any more."""
@@ -122,8 +121,7 @@ class Taking:
             inline = bytearray(num_bytes)
             write(as_bytes(inline), arrays)
         else:
-            mapping, descriptor = self._memory.make(num_bytes)
-            write(as_bytes(mapping), arrays)
+            descriptor = write_file(arrays)
         workers = tuple(to_worker(worker) for worker in merged.workers)
         return (
             Taken(parts, num_bytes, inline, merged.num_gradients, merged.step, workers, merged.left_out),
