@@ -141,6 +141,7 @@ struct FuzzLog {
     const std::vector<const gq::Block*> all = log();
     gq::Block merged = gq::compact_log(spec, all.data(), prefix);
     CHECK(merged.compacted && !merged.lent());
+    if (prefix % 2 == 0) merged.core = ~std::size_t{0};  // As if another core had made it.
     blocks.erase(blocks.begin(), blocks.begin() + static_cast<std::ptrdiff_t>(prefix));
     blocks.insert(blocks.begin(), std::move(merged));
   }

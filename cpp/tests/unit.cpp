@@ -7,6 +7,8 @@
 
 namespace {
 
+constexpr std::size_t no_core = ~std::size_t{0};
+
 /// Merges a log in several ways, all of which must give the model's bits.
 void check_log(Random& random, gq::Spec spec, const std::vector<Offer>& offers, std::size_t width) {
   const Expected expected = model_of(spec, offers, width);
@@ -28,6 +30,7 @@ void check_log(Random& random, gq::Spec spec, const std::vector<Offer>& offers, 
         const std::size_t prefix = 1 + random.below(blocks.size());
         log = pointers();
         gq::Block merged = gq::compact_log(spec, log.data(), prefix);
+        if (wide == (threads == 1)) merged.core = no_core;  // Then a large next sum is written around the caches.
         blocks.erase(blocks.begin(), blocks.begin() + static_cast<std::ptrdiff_t>(prefix));
         blocks.insert(blocks.begin(), std::move(merged));
         log = pointers();
@@ -368,6 +371,45 @@ void test_pool() {
   CHECK(pool.stats().live_bytes == 0);
 }
 
+#if defined(__linux__)
+/// Where scratch of that size lies when this thread asks for it on a core.
+const unsigned char* scratch_on(std::size_t core, std::size_t bytes) {
+  cpu_set_t only;
+  CPU_ZERO(&only);
+  CPU_SET(core, &only);
+  CHECK(sched_setaffinity(0, sizeof(only), &only) == 0);
+  return gq::Buffer::scratch(bytes).bytes();
+}
+#endif
+
+void test_each_core_gets_its_own_scratch_again() {
+#if defined(__linux__)
+  cpu_set_t allowed;
+  CHECK(sched_getaffinity(0, sizeof(allowed), &allowed) == 0);
+  std::vector<std::size_t> cores;
+  for (std::size_t core = 0; core < 32; ++core)  // Further ones share with these.
+    if (CPU_ISSET(core, &allowed)) cores.push_back(core);
+  if (cores.size() < 2 || !gq::pool_keeps) return;
+  gq::MemoryPool& pool = gq::MemoryPool::instance();
+  constexpr std::size_t mib = std::size_t{1} << 20;
+  for (const std::size_t bytes : {std::size_t{100}, mib / 64, mib - 1, mib}) {
+    const bool own = bytes >= mib / 64 && bytes < mib;
+    const unsigned char* const first = scratch_on(cores.front(), bytes);
+    const unsigned char* const last = scratch_on(cores.back(), bytes);
+    CHECK((first != last) == own);
+    CHECK(scratch_on(cores.front(), bytes) == first && scratch_on(cores.back(), bytes) == last);
+    CHECK((gq::Buffer(bytes).bytes() != first) == own);
+    pool.trim();
+    CHECK(pool.stats().kept_bytes == 0);
+  }
+  scratch_on(cores.back(), mib / 2);
+  pool.set_cap(0);
+  CHECK(pool.stats().kept_bytes == 0);
+  pool.set_cap(std::size_t{512} << 20);
+  CHECK(sched_setaffinity(0, sizeof(allowed), &allowed) == 0);
+#endif
+}
+
 void test_sanitizer_sees_the_first_byte_behind_a_buffer() {
 #if defined(GRADQUORUM_ASAN)
   for (const std::size_t size : {1u, 64u, 1029u, (5u << 20) - 8}) {
@@ -392,6 +434,7 @@ int main() {
   test_packed();
   test_split();
   test_pool();
+  test_each_core_gets_its_own_scratch_again();
   test_sanitizer_sees_the_first_byte_behind_a_buffer();
   std::puts("unit: good");
 }

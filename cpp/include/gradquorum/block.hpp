@@ -26,6 +26,7 @@ struct Block {
   bool finite = true;                   ///< False if asked for and an element is infinite or NaN.
   double weight = 1.0;                  ///< Of the gradient, or the sum of those of a prefix.
   std::uint64_t num_gradients = 1;      ///< Gradients in it.
+  std::size_t core = 0;                 ///< On which a prefix was merged.
   Buffer ids;                           ///< int64 [num_rows], ascending, unique.
   Buffer owned;                         ///< The values, unless lent.
   IdSketch sketch;                      ///< Of the ids, if they are many.

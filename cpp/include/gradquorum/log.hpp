@@ -11,6 +11,7 @@
 #include "gradquorum/merge.hpp"
 #include "gradquorum/reduce.hpp"
 #include "gradquorum/sketch.hpp"
+#include "gradquorum/threshold.hpp"
 
 namespace gradquorum {
 
@@ -28,6 +29,10 @@ inline Merged merge_log(const Spec& spec, const Block* const* blocks, std::size_
   return merge_blocks(spec, blocks, num_blocks, options);
 }
 
+/// From this many bytes on, a sum is written around the caches if another core has made the one before it. That core has
+/// also read the memory which the new sum gets, and an ordinary store would first fetch each line from there.
+inline constexpr std::size_t moving_stream_bytes = threshold(1 << 19);
+
 /// Merges a prefix of a log, undivided, into one block that can stand in its place.
 inline Block compact_log(const Spec& spec, const Block* const* blocks, std::size_t num_blocks) {
   const FloatModes modes;
@@ -40,6 +45,9 @@ inline Block compact_log(const Spec& spec, const Block* const* blocks, std::size
     out.num_gradients += blocks[b]->num_gradients;
     if (blocks[b]->num_rows != 0) options.width = blocks[b]->width;
   }
+  out.core = current_core();
+  const bool moves = num_blocks != 0 && blocks[0]->compacted && blocks[0]->core != out.core;
+  if (moves) options.stream_from_bytes = moving_stream_bytes;
   Merged merged = merge_blocks(spec, blocks, num_blocks, options);
   if (out.num_gradients <= std::numeric_limits<std::uint32_t>::max()) {
     out.counts32 = Buffer(merged.num_rows * sizeof(std::uint32_t));

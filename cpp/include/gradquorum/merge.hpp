@@ -30,6 +30,7 @@ struct MergeOptions {
   DType result = DType::f32;       ///< Storage or accumulate type.
   bool weighted = false;           ///< Rows are multiplied by the weights of their blocks.
   bool consume = false;            ///< The blocks' values, which nobody lends, are lost if it succeeds: memory is freed.
+  std::size_t stream_from_bytes = stream_bytes;  ///< So large a result is written around the caches.
 };
 
 /// A merged log. Ids ascend without repeats.
@@ -49,8 +50,8 @@ class Scratch {
   /// With `place_bytes`, a multiple of 8, for the address of each row. Throws std::bad_alloc.
   Scratch(std::size_t num_rows, std::size_t place_bytes, bool counted, bool weighted)
       : place_size_(place_bytes / sizeof(RowAddress)),
-        memory_(checked_mul(num_rows, place_bytes + sizeof(std::int64_t) * (counted ? 2 : 1) +
-                                          sizeof(std::uint32_t) * (weighted ? 2 : 1))) {
+        memory_(Buffer::scratch(checked_mul(num_rows, place_bytes + sizeof(std::int64_t) * (counted ? 2 : 1) +
+                                                          sizeof(std::uint32_t) * (weighted ? 2 : 1)))) {
     all_.ids = memory_.as<std::int64_t>();
     if (counted) all_.touched = all_.ids + num_rows;
     all_.rows = reinterpret_cast<RowAddress*>(all_.ids + num_rows * (counted ? 2 : 1));
@@ -115,7 +116,7 @@ class Merger {
     out.ids = Buffer(checked_mul(out.num_rows, sizeof(std::int64_t)));
     out.counts = Buffer(checked_mul(out.num_rows, sizeof(std::int64_t)));
     out.values = Buffer(checked_mul(out.num_rows, row_bytes_));
-    stream_ = row_bytes_ % 32 == 0 && out.values.size() >= stream_bytes;
+    stream_ = row_bytes_ % 32 == 0 && out.values.size() >= options_.stream_from_bytes;
     const bool spread = n * std::max(row_bytes_, sizeof(std::int64_t)) >= spread_bytes;
     ThreadPool::run(spread ? spec_.num_threads : 1, num_pieces, [&](std::size_t i) {
       const std::size_t r = range_with_piece(i);
@@ -203,7 +204,7 @@ class Merger {
     const RangeBitmap map(list);
     std::size_t longest = 0;
     for (std::size_t s = 0; s < list.size; ++s) longest = std::max(longest, list.spans[s].count);
-    const Buffer ranks(longest * sizeof(std::uint32_t));
+    const Buffer ranks = Buffer::scratch(longest * sizeof(std::uint32_t));
     const std::size_t distinct = map.size();
     std::memset(out.ends, 0, distinct * sizeof(std::uint32_t));
     if (out.touched != nullptr) std::memset(out.touched, 0, distinct * sizeof(std::int64_t));

@@ -14,6 +14,7 @@
 #include <utility>
 
 #if defined(__linux__)
+#include <sched.h>
 #include <sys/mman.h>
 #include <unistd.h>
 #endif
@@ -40,6 +41,16 @@ inline constexpr bool pool_keeps = false;  // Reuse would hide a use after free.
 inline constexpr bool pool_keeps = true;
 #endif
 
+/// The number of the core that runs this thread now, or 0 where the system does not tell. Good for speed only: the
+/// thread may be moved at any moment.
+inline std::size_t current_core() noexcept {
+#if defined(__linux__)
+  return static_cast<std::size_t>(std::max(sched_getcpu(), 0));
+#else
+  return 0;
+#endif
+}
+
 /// Figures of the pool at one moment.
 struct PoolStats {
   std::size_t kept_bytes;   ///< Bytes of free buffers waiting for reuse.
@@ -58,13 +69,22 @@ class MemoryPool {
     return *pool;
   }
 
+  /// Free lists for all sizes, which all cores share.
+  static constexpr std::size_t common_shelf = 0;
+
+  /// The free lists for scratch of that size: the calling core's own, if its caches may still hold such a piece.
+  static std::size_t scratch_shelf(std::size_t bytes) noexcept {
+    if (bytes < own_from_bytes || bytes >= exact_bytes) return common_shelf;
+    return num_classes + current_core() % num_own_shelves * num_own_classes;
+  }
+
   /// A 64-byte-aligned piece of at least `bytes`, its true size in `capacity`; or std::bad_alloc.
-  void* allocate(std::size_t bytes, std::size_t& capacity) {
+  void* allocate(std::size_t bytes, std::size_t& capacity, std::size_t shelf = common_shelf) {
     fail_if_told();
-    const std::size_t index = class_of(bytes, capacity);
+    const std::size_t index = shelf + class_of(bytes, capacity);
     if (pool_keeps) {
       const std::lock_guard<std::mutex> lock(mutex_);
-      const std::size_t last = std::min(index + (bytes < exact_bytes ? search_classes : 1), num_classes);
+      const std::size_t last = index + (bytes < exact_bytes ? search_classes : 1);
       for (std::size_t i = index; i < last; ++i) {
         if (Free* const piece = free_[i]) {
           free_[i] = piece->next;
@@ -88,8 +108,8 @@ class MemoryPool {
     return piece;
   }
 
-  /// Takes a piece back. Never fails.
-  void release(void* piece, std::size_t capacity) noexcept {
+  /// Takes a piece back to the shelf that it was asked from. Never fails.
+  void release(void* piece, std::size_t capacity, std::size_t shelf = common_shelf) noexcept {
 #if defined(GRADQUORUM_ASAN)
     ASAN_UNPOISON_MEMORY_REGION(piece, sizeof(Free));
 #endif
@@ -100,7 +120,7 @@ class MemoryPool {
       --live_buffers_;
       if (pool_keeps && capacity <= cap_bytes_) {
         std::size_t same = 0;
-        const std::size_t index = class_of(capacity, same);
+        const std::size_t index = shelf + class_of(capacity, same);
         free_[index] = new (piece) Free{free_[index], capacity};
         kept_bytes_ += capacity;
         if (kept_bytes_ > cap_bytes_) dropped = evict(cap_bytes_);
@@ -174,6 +194,10 @@ class MemoryPool {
   static constexpr std::size_t search_classes = 3;  ///< A piece up to about 1.7 times too big is taken.
   static constexpr std::size_t exact_bytes = std::size_t{1} << 20; ///< From here on, only one of the same class is.
   static constexpr std::size_t huge_bytes = std::size_t{1} << 22;  ///< From here on, huge pages are asked for.
+  static constexpr std::size_t own_from_bytes = std::size_t{1} << 14; ///< Smaller scratch is soon fetched from anywhere.
+  static constexpr std::size_t num_own_shelves = 32;  ///< Further cores share them.
+  static constexpr std::size_t num_own_classes = 56;  ///< Those below exact_bytes, and those searched beyond them.
+  static constexpr std::size_t num_lists = num_classes + num_own_shelves * num_own_classes;
 
   /// Makes the pool, usable in forked children whatever other threads did at the time of the fork.
   static MemoryPool* make() {
@@ -224,10 +248,10 @@ class MemoryPool {
   Free* evict(std::size_t keep) noexcept {
     Free* dropped = nullptr;
     while (kept_bytes_ > keep) {
-      std::size_t oldest = num_classes;
-      for (std::size_t i = 0; i < num_classes; ++i)
-        if (free_[i] != nullptr && (oldest == num_classes || used_at_[i] < used_at_[oldest])) oldest = i;
-      if (oldest == num_classes) break;
+      std::size_t oldest = num_lists;
+      for (std::size_t i = 0; i < num_lists; ++i)
+        if (free_[i] != nullptr && (oldest == num_lists || used_at_[i] < used_at_[oldest])) oldest = i;
+      if (oldest == num_lists) break;
       while (kept_bytes_ > keep && free_[oldest] != nullptr) unlink(free_[oldest], dropped);
     }
     return dropped;
@@ -249,8 +273,8 @@ class MemoryPool {
   }
 
   std::mutex mutex_;                                 ///< Held for a few steps only.
-  std::array<Free*, num_classes> free_{};            // Guarded by: mutex_
-  std::array<std::uint64_t, num_classes> used_at_{}; // Guarded by: mutex_
+  std::array<Free*, num_lists> free_{};              // Guarded by: mutex_
+  std::array<std::uint64_t, num_lists> used_at_{};   // Guarded by: mutex_
   std::uint64_t clock_ = 0;                          // Guarded by: mutex_
   std::size_t kept_bytes_ = 0;                       // Guarded by: mutex_
   std::size_t live_bytes_ = 0;                       // Guarded by: mutex_
@@ -265,9 +289,10 @@ class Buffer {
   Buffer() = default;
 
   /// At least `bytes` of uninitialised memory, or std::bad_alloc. No memory for 0 bytes.
-  explicit Buffer(std::size_t bytes) : size_(bytes) {
-    if (bytes != 0) data_ = MemoryPool::instance().allocate(bytes, capacity_);
-  }
+  explicit Buffer(std::size_t bytes) : Buffer(bytes, MemoryPool::common_shelf) {}
+  /// The same for what is written and dropped within one call: if possible, memory that this core had last. Each line
+  /// that another core has written would have to be fetched from there first.
+  static Buffer scratch(std::size_t bytes) { return Buffer(bytes, MemoryPool::scratch_shelf(bytes)); }
   /// Takes over what another owns.
   Buffer(Buffer&& other) noexcept { swap(other); }
   /// Gives back what it owns and takes over what another owns.
@@ -279,7 +304,7 @@ class Buffer {
   Buffer& operator=(const Buffer&) = delete;
   /// Gives the memory back to the pool.
   ~Buffer() {
-    if (data_ != nullptr) MemoryPool::instance().release(data_, capacity_);
+    if (data_ != nullptr) MemoryPool::instance().release(data_, capacity_, shelf_);
   }
 
   /// Exchanges what two buffers own.
@@ -287,6 +312,7 @@ class Buffer {
     std::swap(data_, other.data_);
     std::swap(size_, other.size_);
     std::swap(capacity_, other.capacity_);
+    std::swap(shelf_, other.shelf_);
   }
 
   /// The memory as elements of T.
@@ -298,9 +324,14 @@ class Buffer {
   std::size_t size() const noexcept { return size_; }                                  ///< Bytes asked for.
 
  private:
+  Buffer(std::size_t bytes, std::size_t shelf) : size_(bytes), shelf_(shelf) {
+    if (bytes != 0) data_ = MemoryPool::instance().allocate(bytes, capacity_, shelf);
+  }
+
   void* data_ = nullptr;      ///< Start of the piece, or null.
   std::size_t size_ = 0;      ///< Bytes asked for.
   std::size_t capacity_ = 0;  ///< Bytes of the piece.
+  std::size_t shelf_ = 0;     ///< Where the pool keeps it.
 };
 
 }  // namespace gradquorum

@@ -75,7 +75,7 @@ class RangeBitmap {
   explicit RangeBitmap(const SpanList& list) {
     map_.num_words = static_cast<std::size_t>(bitmap_words(list.low, list.high));
     map_.low = list.low;
-    memory_ = Buffer(map_.num_words * (sizeof(std::uint64_t) + sizeof(std::uint32_t)));
+    memory_ = Buffer::scratch(map_.num_words * (sizeof(std::uint64_t) + sizeof(std::uint32_t)));
     map_.words = memory_.as<std::uint64_t>();
     map_.before = reinterpret_cast<std::uint32_t*>(map_.words + map_.num_words);
     std::memset(map_.words, 0, map_.num_words * sizeof(std::uint64_t));
@@ -106,7 +106,7 @@ inline void add_touched(const Span& span, const std::uint32_t* ranks, std::int64
 /// Orders a dense range; returns the number of distinct ids.
 inline std::size_t order_dense(const SpanList& list, const Ordered& out) {
   const RangeBitmap map(list);
-  const Buffer ranks(list.num_rows * sizeof(std::uint32_t));
+  const Buffer ranks = Buffer::scratch(list.num_rows * sizeof(std::uint32_t));
   const std::size_t distinct = map.size();
   std::memset(out.ends, 0, distinct * sizeof(std::uint32_t));
   if (out.touched != nullptr) std::memset(out.touched, 0, distinct * sizeof(std::int64_t));
@@ -211,7 +211,7 @@ inline Entry* bucket_sort(const Entry* from, Entry* to, std::size_t count, std::
   unsigned shift = 0;
   while ((max_key >> shift) >= 2 * static_cast<std::uint64_t>(count)) ++shift;
   const std::size_t num_buckets = static_cast<std::size_t>(max_key >> shift) + 1;
-  const Buffer memory(num_buckets * sizeof(std::uint32_t));
+  const Buffer memory = Buffer::scratch(num_buckets * sizeof(std::uint32_t));
   std::uint32_t* const places = memory.as<std::uint32_t>();
   std::memset(places, 0, num_buckets * sizeof(std::uint32_t));
   std::uint64_t pairs = 0;  // Steps that sorting within buckets may take.
@@ -236,7 +236,7 @@ inline Entry* bucket_sort(const Entry* from, Entry* to, std::size_t count, std::
 /// Orders a sparse range; returns the number of distinct ids.
 inline std::size_t order_sparse(const SpanList& list, const Ordered& out) {
   const std::size_t n = list.num_rows;
-  const Buffer entries(checked_mul(2 * sizeof(Entry), n));
+  const Buffer entries = Buffer::scratch(checked_mul(2 * sizeof(Entry), n));
   const Buffer sources(checked_mul(list.size, sizeof(std::size_t)));
   Entry* const first = entries.as<Entry>();
   std::size_t* const ends = sources.as<std::size_t>();
