@@ -1,8 +1,10 @@
 """When the log of an open round is looked at, and merged."""
 
+import sys
 from itertools import pairwise
 
 import numpy as np
+import pytest
 
 import gradquorum as gq
 from gradquorum.targets.compaction import Compactor
@@ -25,3 +27,23 @@ def test_log_not_worth_merging_is_looked_at_again_only_when_it_has_grown_by_a_te
     grown = [after / before for (before, merged), (after, _) in pairwise(looks) if not merged]
     assert len(grown) > 10
     assert min(grown) > 1.099
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="several processes need Linux")
+@pytest.mark.parametrize("num_rows", [10, 500, 4096, 20_000])
+@pytest.mark.parametrize("num_new", [0, 0.39], ids=["the same ids", "nearly worth merging"])
+def test_server_uses_the_mib_beside_the_distinct_rows_and_no_more_than_is_promised(num_rows, num_new):
+    rows, row_bytes, mib = np.ones((num_rows, 64), np.float32), 64 * 4 + 8, 1 << 20
+    most_beyond_growth = 0.0
+    with gq.Server() as server:
+        acc = server.accumulator("float32", (None, 64), "emb")
+        round_ = acc._target._host.round
+        for number in range(12 + 6000 // num_rows):
+            first = int(number * num_new * num_rows)
+            acc.apply_grad(np.arange(first, first + num_rows), rows)
+            distinct = (first + num_rows) * row_bytes
+            assert round_.log_bytes <= 3 * distinct + mib
+            most_beyond_growth = max(most_beyond_growth, round_.compact_above_bytes - 2.5 * distinct)
+        acc.discard()
+    if not num_new:  # else the estimate of the distinct rows may be off by as much
+        assert most_beyond_growth >= mib

@@ -34,12 +34,14 @@ class Compactor:
     Any thread may call; nothing changes after `__init__`, but by `hold_little`.
     """
 
-    def __init__(self, spec: RoundSpec, reducers: Sequence[Any]) -> None:
+    def __init__(self, spec: RoundSpec, reducers: Sequence[Any], *, merges_late: bool = False) -> None:
         """Make one for rounds of a spec.
 
         Args:
             spec: of the round.
             reducers: that merge the log of each member.
+            merges_late: let the log take `from_bytes` on top of its growth, where else the larger of the two counts.
+                Sums of a few MiB are then merged less often, within the same promise of memory.
         """
         only_dense = all(isinstance(member, DenseSpec) for member in spec.members.values())
         self.is_on = spec.options.compacts
@@ -48,6 +50,7 @@ class Compactor:
         self.holds_little = False
         """Whether memory counts more than time."""
         self._reducers = reducers
+        self._spare_bytes = self.from_bytes if merges_late else 0
         self._growth = 1.0 if only_dense else _GROWTH  # dense members keep one running sum
 
     def hold_little(self, growth: float) -> None:
@@ -107,10 +110,11 @@ class Compactor:
         contributions, members = prefix.contributions, range(len(self._reducers))
         logs = [[contribution.blocks[i] for contribution in contributions] for i in members]
         num_bytes = prefix.num_bytes + CONTRIBUTION_BYTES * (len(contributions) - 1)  # as `Round.log_bytes`
-        blocks, distinct = self._merged_logs(logs, num_bytes, self._growth if growth is None else growth)
-        line = self._growth * distinct
+        spare = self._spare_bytes if growth is None else 0
+        blocks, distinct = self._merged_logs(logs, num_bytes - spare, self._growth if growth is None else growth)
+        line = self._growth * distinct + spare
         if blocks is None:
-            return None, max(line, _NEXT_LOOK * num_bytes)
+            return None, max(line, _NEXT_LOOK * (num_bytes - spare) + spare)
         merged = Contribution(
             blocks,
             tuple(next((c.forms[i] for c in contributions if c.forms[i] is not None), None) for i in members),

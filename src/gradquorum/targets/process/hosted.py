@@ -47,7 +47,7 @@ class HostedRound:
         """Where it is kept beyond its handles and the server, if it is."""
         cores = len(os.sched_getaffinity(0))
         reducers = make_reducers(spec, num_threads=max(cores // 2, 1))  # the other cores are the workers'
-        self.host = RoundHost(spec, compactor=Compactor(spec, reducers))
+        self.host = RoundHost(spec, compactor=Compactor(spec, reducers, merges_late=True))
         self.round = self.host.round
         self.members = tuple(spec.members.values())
         self.names = tuple(spec.members)
