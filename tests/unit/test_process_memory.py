@@ -166,6 +166,23 @@ def test_block_is_free_once_nothing_reads_it():
     assert blocks.freed() == ()
 
 
+def test_four_blocks_are_lent_at_first_and_one_more_for_each_sixteen_copies_up_to_eight():
+    blocks, lent, num_copied, copied_before = Blocks(), [], 0, []
+    for _ in range(200):
+        memory = blocks.read(blocks.add(mmap.mmap(-1, LEND_FROM_BYTES)))
+        if blocks.admit_loan():
+            lent.append(memory)
+            copied_before.append(num_copied)
+        else:
+            num_copied += 1
+        del memory
+    assert copied_before == [0, 0, 0, 0, 16, 32, 48, 64]
+    lent.clear()  # as by a take: the next round has all eight at once
+    for _ in range(8):
+        lent.append(blocks.read(blocks.add(mmap.mmap(-1, LEND_FROM_BYTES))))
+        assert blocks.admit_loan()
+
+
 def test_block_in_use_can_be_neither_offered_again_nor_taken_back():
     blocks = Blocks()
     number = blocks.add(mmap.mmap(-1, LEND_FROM_BYTES))

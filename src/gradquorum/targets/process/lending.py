@@ -17,6 +17,11 @@ from gradquorum.targets.process.parts import LEND_FROM_BYTES
 
 __all__ = ["Blocks"]
 
+_FIRST_LOANS, _MOST_LOANS = 4, 8
+"""So many blocks of one connection may be lent to rounds, at first and at most; further gradients are copied."""
+_COPIES_PER_BLOCK = 16
+"""About as many copies of a gradient take as long as making a block for it."""
+
 
 class _Reader(weakref.ref[Any]):
     """Watches the array through which a block is read."""
@@ -30,7 +35,8 @@ class _Reader(weakref.ref[Any]):
 class Blocks:
     """The thread of the connection calls this. Any may call `lent_bytes`, `is_awaited`, `reclaim` and `recall`.
 
-    Guarded by ``_lock``: all but ``_dead``, and ``_copied``, which only the thread of the connection changes.
+    Guarded by ``_lock``: all but ``_dead``, and ``_copied`` and ``_num_refused``, which only the thread of the
+    connection changes.
     """
 
     def __init__(self) -> None:
@@ -47,6 +53,8 @@ class Blocks:
         """Arrays that died, in whatever thread: to append one is one C call."""
         self._copied: tuple[int, ...] = ()
         """The small block from which a gradient is being copied. It is free again when the request is answered."""
+        self._num_refused = 0
+        """Gradients that were copied because too many blocks were lent."""
 
     def add(self, mapping: mmap.mmap) -> int:
         """Return the number of a new block, which the client is about to write to."""
@@ -101,6 +109,16 @@ class Blocks:
         if mapping is None or number in self._readers:
             raise ValueError("no such block to offer")
         return mapping
+
+    def admit_loan(self) -> bool:
+        """Return whether a round may keep the block that has just been read, so that the client needs another one.
+
+        One more is allowed when copies have cost as much as it will (the rule of ski rental). So a worker that gets
+        ahead of the merges now and then does not pay for blocks that it will hardly use, and keep them.
+        """
+        admits = self.num_in_use <= min(_FIRST_LOANS + self._num_refused // _COPIES_PER_BLOCK, _MOST_LOANS)
+        self._num_refused += not admits
+        return admits
 
     def mark_lent(self, number: int, num_bytes: int) -> None:
         """Record how much of what is read from a block a round will hold there, as long as the block is read."""

@@ -40,9 +40,6 @@ if TYPE_CHECKING:
 
 __all__ = ["ANSWERS"]
 
-_MAX_LENT = 8
-"""So many blocks of one connection may be lent to rounds; further gradients are copied."""
-
 
 class _Slice(Deadline):
     """A deadline that comes early, so that a waiting thread can look after its connection, and tells the real one."""
@@ -137,7 +134,7 @@ def _judge(link: Link, message: m.Apply) -> ApplyReceipt | None:
         rounded = round_weight(message.weight, dtype)
         m.check(math.isfinite(rounded) and rounded > 0, "expected a finite weight above 0")
     lend = False
-    if message.block is not None and len(memory) >= LEND_FROM_BYTES and link.blocks.num_in_use <= _MAX_LENT:
+    if message.block is not None and len(memory) >= LEND_FROM_BYTES and link.blocks.admit_loan():
         lend = is_lent(hosted.members, message.parts)
         if lend:  # but for the ids; what is copied after all is read no longer than that takes
             link.blocks.mark_lent(message.block, num_gradient_bytes(hosted.members, message.parts, ids=False))
