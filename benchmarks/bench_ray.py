@@ -16,6 +16,7 @@ from benchmarks.bench_process import parameter_server
 from benchmarks.cases import Case
 from benchmarks.measure import cell, digits
 from benchmarks.report import Floor, Options, Report, table
+from gradquorum.targets.ray.local_cluster import local_cluster
 
 CASES = [Case("32 kB", 256, 32, 2, 100_000), Case("1 MB", 4096, 64, 2, 1_000_000)]
 LEAST = {"32 kB": 3.0, "1 MB": 1.5}
@@ -72,13 +73,8 @@ def run(options: Options) -> Report:
         report.text.append("left out: ray is not installed\n")
         report.floors += [Floor(what, None, floor) for what, floor in zip(ratios, LEAST.values(), strict=True)]
         return report
-    import ray
-
-    ray.init(address="local", num_cpus=2, include_dashboard=False, log_to_driver=False, object_store_memory=1 << 30)
-    try:
+    with local_cluster(num_cpus=2, object_store_memory=1 << 30) as ray:
         _measure(ray, options, report)
-    finally:
-        ray.shutdown()
     return report
 
 

@@ -5,8 +5,10 @@ further target adds one line here and every contract test runs over it. The proc
 so that tests can look into it, or cut off its merges; what others reach it by is all the same.
 """
 
+import contextlib
 import gc
 import itertools
+import os
 import signal
 import sys
 import warnings
@@ -16,6 +18,7 @@ import pytest
 from hypothesis import HealthCheck, Phase, settings
 
 import gradquorum as gq
+from gradquorum.targets.ray.local_cluster import local_cluster
 from tests.support import TARGETS, available_engines, servers
 
 settings.register_profile(
@@ -66,6 +69,8 @@ def pytest_addoption(parser):
 
 
 def pytest_configure(config):
+    # Only `local_cluster` may start Ray. With this, any other `ray.init()` joins a cluster or fails.
+    os.environ["RAY_ADDRESS"] = "auto"
     # A shell starts background jobs with SIGINT ignored; then neither we nor what we start would see Ctrl-C.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -167,15 +172,13 @@ def server():
 @pytest.fixture(scope="session")
 def ray_cluster():
     """A Ray cluster of this machine, for all tests of this run."""
-    ray = pytest.importorskip("ray")
-    with warnings.catch_warnings():
-        # JAX's, where it is loaded. What Ray forks becomes another program at once.
-        warnings.filterwarnings("ignore", r"os\.fork\(\) was called", RuntimeWarning)
-        ray.init(
-            address="local", num_cpus=3, include_dashboard=False, log_to_driver=False, object_store_memory=256 << 20
-        )
-    yield ray
-    ray.shutdown()
+    pytest.importorskip("ray")
+    with contextlib.ExitStack() as stack:
+        with warnings.catch_warnings():
+            # JAX's, where it is loaded. What Ray forks becomes another program at once.
+            warnings.filterwarnings("ignore", r"os\.fork\(\) was called", RuntimeWarning)
+            ray = stack.enter_context(local_cluster(num_cpus=3, object_store_memory=256 << 20))
+        yield ray
 
 
 @pytest.fixture(scope="session")

@@ -15,6 +15,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 import gradquorum as gq
 from gradquorum.ray import Target
+from gradquorum.targets.ray.local_cluster import confined
 
 NUM_WORKERS = 3
 ROWS = 4  # of each gradient, on both shards; no other gradient has them
@@ -221,11 +222,12 @@ def main():
     parser.add_argument("--kills", type=int, default=30)
     parser.add_argument("--seed", type=int, default=0)
     arguments = parser.parse_args()
-    chaos = Chaos(arguments.seed)
-    try:
-        chaos.run(arguments.kills)
-    finally:
-        chaos.end()
+    with confined():
+        chaos = Chaos(arguments.seed)
+        try:
+            chaos.run(arguments.kills)
+        finally:
+            chaos.end()
 
 
 if __name__ == "__main__":

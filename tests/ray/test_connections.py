@@ -14,13 +14,17 @@ from tests.support import Call, cut_off
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
 TWO_CLUSTERS = """
+import contextlib
 import time
 import ray
 import gradquorum as gq
 from gradquorum.ray import Pipeline
+from gradquorum.targets.ray.local_cluster import local_cluster
+
+cluster = contextlib.ExitStack()
 
 def start():
-    ray.init(address="local", num_cpus=1, include_dashboard=False, log_to_driver=False, object_store_memory=128 << 20)
+    cluster.enter_context(local_cluster(num_cpus=1, object_store_memory=128 << 20))
 
 def make(name="same name"):
     return gq.SparseConditionalAccumulator("float64", (100, 1), name, target="ray", max_bytes=20, on_full="block")
@@ -34,7 +38,7 @@ coordinator = before._target._client.coordinator
 while not ray.get(coordinator.__ray_call__.remote(lambda self: len(self.life.host.round.budget._line))):
     time.sleep(0.01)
 pending.append(other.submit_take(1))
-ray.shutdown()
+cluster.close()
 print(*[type(future.exception(90)).__name__ for future in pending])
 print(ray.is_initialized())  # Ray starts a cluster for whoever asks it without one
 start()
@@ -44,6 +48,7 @@ try:
     before.num_accumulated()
 except gq.UnavailableError as error:
     print(error)
+cluster.close()
 """
 
 

@@ -14,6 +14,7 @@ import click
 
 import gradquorum as gq
 from gradquorum.handle import AbstractAccumulator
+from gradquorum.targets.ray.local_cluster import local_cluster
 
 __all__ = ["Place", "at_work", "chosen_number", "chosen_place", "described", "worker_options"]
 
@@ -57,7 +58,7 @@ def chosen_number(workers: int | None, processes: int | None, on_ray: bool) -> i
 def chosen_place(processes: int | None, on_ray: bool) -> Iterator[Place]:
     """Have the place that the options ask for."""
     if on_ray:
-        with _local_ray():
+        with local_cluster():
             yield "ray"
     elif processes is not None:
         with gq.Server() as server:
@@ -136,15 +137,3 @@ class _RayExecutor(Executor):
 def _call_it(call: Callable[..., Any], arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
     """Make a call in a task."""
     return call(*arguments, **options)
-
-
-@contextlib.contextmanager
-def _local_ray() -> Iterator[None]:
-    """Have a Ray cluster on this machine, and end it."""
-    import ray
-
-    ray.init(address="local", include_dashboard=False, log_to_driver=False)
-    try:
-        yield
-    finally:
-        ray.shutdown()

@@ -1,0 +1,67 @@
+"""A Ray cluster that stays on this machine, for the commands, the tests and the benchmarks.
+
+Left to itself, Ray listens on the machine's network address, reports usage statistics and, even with reporting off,
+asks cloud metadata addresses at every start.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import functools
+import os
+import shutil
+import site
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+
+@contextlib.contextmanager
+def local_cluster(**options: Any) -> Iterator[Any]:
+    """Start a cluster of one node, connect to it and yield the module `ray`. `options` are those of `ray.init`."""
+    import ray
+
+    try:
+        with confined():
+            ray.init(address="local", include_dashboard=False, log_to_driver=False, **options)
+        yield ray
+    finally:
+        ray.shutdown()
+
+
+@contextlib.contextmanager
+def confined() -> Iterator[None]:
+    """Keep every Ray node that the block starts on this machine, through the environment that its processes inherit."""
+    from ray._private import ray_constants
+
+    environment = {
+        "HOME": _home(),
+        "PYTHONUSERBASE": site.getuserbase(),  # packages installed with --user are found through the real home
+        "RAY_USAGE_STATS_ENABLED": "0",
+        "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # despite its name, on Linux too: use the loopback address
+    }
+    before = {name: os.environ[name] for name in environment if name in os.environ}
+    was_enabled = ray_constants.ENABLE_RAY_CLUSTER  # the last variable, as this process read it when it imported Ray
+    try:
+        os.environ.update(environment)
+        ray_constants.ENABLE_RAY_CLUSTER = False
+        yield
+    finally:
+        ray_constants.ENABLE_RAY_CLUSTER = was_enabled
+        for name in environment:
+            os.environ.pop(name, None)
+        os.environ.update(before)
+
+
+@functools.cache
+def _home() -> str:
+    """Return a temporary home folder with the one file that keeps Ray from asking which cloud it runs in.
+
+    One for the whole process: Ray writes its authentication token there, and does so only once.
+    """
+    home = tempfile.mkdtemp(prefix="gradquorum-ray-")
+    atexit.register(shutil.rmtree, home, ignore_errors=True)
+    Path(home, "ray_bootstrap_config.yaml").write_text("max_workers: 0\n")
+    return home
