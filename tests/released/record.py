@@ -1,0 +1,79 @@
+"""Record what this version promises to later ones, in a new folder beside this file.
+
+Run it once for each release, with all frameworks installed: ``python -m tests.released.record``. A folder that has been
+recorded is never changed.
+"""
+
+import inspect
+import json
+import pickle
+import pickletools
+import tempfile
+from pathlib import Path
+
+import gradquorum as gq
+from tests.released import samples, surface
+
+ADDRESS = "/ADDRESS"
+"""Stands for the address of a server in pickled handles."""
+
+
+def dump(thing):
+    return pickle.dumps(thing, protocol=0).decode("latin-1")
+
+
+def import_paths(pickles):
+    """Return where each public class and function is defined, and every name of ours that the pickles refer to."""
+    things = [thing for module in surface.MODULES for thing in surface.public_objects(module).values()]
+    pickles = [*pickles, *(dump(thing) for thing in things if inspect.isclass(thing) or inspect.isfunction(thing))]
+    operations = [operation for text in pickles for operation in pickletools.genops(text.encode("latin-1"))]
+    return sorted({path for code, path, _ in operations if code.name == "GLOBAL" and path.startswith("gradquorum")})
+
+
+def record(folder):
+    (folder / "files").mkdir(parents=True)
+    rounds, handles = {}, {}
+    for name in samples.ROUNDS:
+        with samples.make(name) as acc:
+            samples.fill(acc)
+            acc.save(folder / "files" / f"{name}.safetensors")
+            rounds[name] = samples.drain(acc)
+    with (
+        tempfile.TemporaryDirectory() as scratch,
+        gq.Server(f"{scratch}/server", checkpoint=folder / "server") as server,
+    ):
+        kept = {name: samples.make(name, shared_name=name, target=server.address) for name in samples.ROUNDS}
+        for name, acc in kept.items():
+            samples.fill(acc)
+            handles[name] = dump(acc).replace(server.address, ADDRESS)
+        group = gq.AccumulatorGroup(samples.MEMBERS, target=server.address, expected_workers=1, max_per_worker=1)
+        with gq.SyncReplicas(group, 1, num_workers=1, update=print) as sync:
+            short_lived = [dump(sync), *(dump(gq.shared_table(2, "f4", consistent=flag)) for flag in (False, True))]
+    for file in (folder / "server").iterdir():
+        if file.suffix != ".safetensors":
+            file.unlink()
+    pickles = {name: dump(thing) for name, thing in samples.objects().items()}
+    recorded = {
+        "names": {module: surface.names(module) for module in surface.MODULES},
+        "flags": surface.flags(),
+        "paths": import_paths([*pickles.values(), *handles.values(), *short_lived]),
+        "pickles": {name: [pickles[name], samples.plain(thing)] for name, thing in samples.objects().items()},
+        "handles": handles,
+        "rounds": rounds,
+    }
+    for name, content in recorded.items():
+        (folder / f"{name}.json").write_text(_one_entry_a_line(content) + "\n")
+
+
+def _one_entry_a_line(content):
+    if isinstance(content, list):
+        return json.dumps(content, indent=0)
+    nested = all(key.startswith("gradquorum") for key in content)
+    entries = [
+        f"{json.dumps(key)}: {(_one_entry_a_line if nested else json.dumps)(value)}" for key, value in content.items()
+    ]
+    return "{\n" + ",\n".join(entries) + "\n}"
+
+
+if __name__ == "__main__":
+    record(Path(__file__).parent / gq.__version__)

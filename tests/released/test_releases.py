@@ -1,0 +1,99 @@
+"""Programs written against a release keep working, and what it stored opens, whole. `record.py` makes the folders."""
+
+import importlib
+import json
+import pickle
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+import gradquorum as gq
+from tests.released import samples, surface
+from tests.released.record import ADDRESS
+
+RELEASES = sorted(file.parent for file in Path(__file__).parent.glob("*/names.json"))
+MODULES = [
+    pytest.param(name, marks=[pytest.mark.frameworks] if needs else []) for name, needs in surface.MODULES.items()
+]
+
+needs_server = pytest.mark.skipif(sys.platform != "linux", reason="servers need Linux")
+
+
+@pytest.fixture(params=RELEASES, ids=lambda folder: folder.name)
+def release(request):
+    return request.param
+
+
+def read(release, name):
+    return json.loads((release / f"{name}.json").read_text())
+
+
+def load(text):
+    return pickle.loads(text.encode("latin-1"))
+
+
+def test_first_release_is_recorded():
+    assert RELEASES[0].name == "0.1.0"
+
+
+@pytest.mark.parametrize("module", MODULES)
+def test_every_name_takes_the_calls_that_it_took(release, module):
+    now = surface.names(module)
+    recorded = read(release, "names")[module]
+    assert {name: now.get(name) for name, old in recorded.items() if not surface.still_works(old, now.get(name))} == {}
+
+
+@pytest.mark.parametrize(
+    ("positional", "keyword", "works"),
+    [
+        (["a", "b=1", "new=2"], ["c=None", "other=0"], True),
+        (["b=1", "a"], ["c=None"], False),
+        (["a", "b=2"], ["c=None"], False),
+        (["a", "b=1"], [], False),
+        (["a", "b=1"], ["c=None", "required"], False),
+    ],
+)
+def test_comparison_allows_only_optional_additions(positional, keyword, works):
+    old = {"kind": "function", "positional": ["a", "b=1"], "keyword": ["c=None"]}
+    assert surface.still_works(old, {"kind": "function", "positional": positional, "keyword": keyword}) is works
+
+
+def test_every_flag_is_as_it_was_and_no_new_one_is_required(release):
+    now, recorded = surface.flags(), read(release, "flags")
+    assert {flag: now.get(flag) for flag in recorded} == recorded
+    assert [flag for flag, entry in now.items() if entry["required"] and flag not in recorded] == []
+
+
+@pytest.mark.parametrize("module", MODULES)
+def test_import_paths_lead_to_the_public_objects(release, module):
+    adapter = module if surface.MODULES[module] else None
+    public = surface.public_objects(module)
+    for path in read(release, "paths"):
+        where, name = path.split()
+        package = ".".join(where.split(".")[:2])
+        if (package if surface.MODULES.get(package) else None) == adapter:
+            found = getattr(importlib.import_module(where), name)
+            assert found is public.get(name, found), path
+
+
+def test_pickled_values_load(release):
+    for name, (text, content) in read(release, "pickles").items():
+        assert samples.plain(load(text)) == content, name
+
+
+@pytest.mark.parametrize("name", samples.ROUNDS)
+def test_saved_round_delivers_the_same_bits(release, name, engine):
+    with samples.make(name, engine=engine) as acc:
+        acc.load(release / "files" / f"{name}.safetensors")
+        assert samples.drain(acc) == read(release, "rounds")[name]
+
+
+@needs_server
+def test_folder_of_a_server_opens_and_pickled_handles_attach_to_it(release, tmp_path):
+    with gq.Server(checkpoint=shutil.copytree(release / "server", tmp_path / "rounds")) as server:
+        for name, text in read(release, "handles").items():
+            with load(text.replace(ADDRESS, server.address)) as acc:
+                assert type(acc) is samples.ROUNDS[name][0]
+                assert samples.drain(acc) == read(release, "rounds")[name], name
