@@ -34,7 +34,7 @@ EXPECTED_ENGINE ?= $(if $(CXX),native,reference)
 
 # Their doctests run where the frameworks are: make test-all.
 WITHOUT_ADAPTERS := $(addprefix --ignore=src/gradquorum/,jax tensorflow torch)
-WITHOUT_NATIVE := $(if $(filter reference,$(EXPECTED_ENGINE)),--ignore=src/gradquorum/engine/native.py)
+WITHOUT_NATIVE := $(if $(filter reference,$(EXPECTED_ENGINE)),--ignore=src/gradquorum/core/engine/native.py)
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-20s %s\n", $$1, $$2}' $(MAKEFILE_LIST)

@@ -12,7 +12,7 @@ from pathlib import Path
 from benchmarks import docs, plot
 from benchmarks.cases import CASES
 from benchmarks.report import Options, environment, environment_line, floors_summary, floors_table
-from gradquorum.engine import available_engines
+from gradquorum.core.engine import available_engines
 
 QUESTIONS = (
     "imports",

@@ -16,10 +16,10 @@ import numpy as np
 import gradquorum as gq
 from benchmarks.measure import Timing, cell, digits, no_garbage_collection
 from benchmarks.report import Floor, Options, Report, table
-from gradquorum.engine import ReducerSpec, get_engine
-from gradquorum.rounds.records import Contribution
-from gradquorum.rounds.round import Round
-from gradquorum.rounds.waiters import Ticket
+from gradquorum.core.engine import ReducerSpec, get_engine
+from gradquorum.core.rounds.records import Contribution
+from gradquorum.core.rounds.round import Round
+from gradquorum.core.rounds.waiters import Ticket
 
 IDS = np.array([3])
 ROW = np.ones((1, 16), np.float32)

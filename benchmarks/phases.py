@@ -13,9 +13,9 @@ import numpy as np
 from benchmarks.cases import Gradient
 from benchmarks.measure import digits
 from gradquorum import SparseConditionalAccumulator
-from gradquorum.engine import ReducerSpec, get_engine
-from gradquorum.rounds.round import Round
-from gradquorum.targets.host import RoundHost
+from gradquorum.core.engine import ReducerSpec, get_engine
+from gradquorum.core.host.host import RoundHost
+from gradquorum.core.rounds.round import Round
 
 PHASES = ("plain_block", "offer", "distinct_bytes", "compact", "merge")
 NUM_ROUNDS = 7

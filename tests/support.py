@@ -14,8 +14,8 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-import gradquorum.engine
-from gradquorum.engine import ReducerSpec, get_engine
+import gradquorum.core.engine
+from gradquorum.core.engine import ReducerSpec, get_engine
 from gradquorum.targets.local import LocalTarget
 
 TARGETS = ["local", "process"] if sys.platform == "linux" else ["local"]
@@ -44,7 +44,7 @@ STRICT_PYTHON = [
 
 def available_engines():
     """Names of the engines that can be made here, the reference first."""
-    return sorted(gradquorum.engine.available_engines(), key="native".__eq__)
+    return sorted(gradquorum.core.engine.available_engines(), key="native".__eq__)
 
 
 def only_local(reason):
@@ -320,7 +320,7 @@ def reducer_class(engine, kind="sparse"):
 @contextlib.contextmanager
 def _failing_joins(error, left):
     """Do the same to takes from Ray: they merge elsewhere, and only what that comes to is put together here."""
-    taking = sys.modules.get("gradquorum.targets.ray.taking")
+    taking = sys.modules.get("gradquorum.targets.ray.client.take")
     if taking is None:
         yield
         return

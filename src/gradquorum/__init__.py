@@ -7,10 +7,13 @@ their mean. Start with `SparseConditionalAccumulator`.
 from typing import TYPE_CHECKING, Any
 
 from gradquorum._version import __version__
-from gradquorum.accumulator_base import ConditionalAccumulatorBase
-from gradquorum.accumulators import ConditionalAccumulator, SparseConditionalAccumulator
-from gradquorum.engine import engine_name
-from gradquorum.errors import (
+from gradquorum.api import legacy_names as _legacy_names
+from gradquorum.api.accumulator_base import ConditionalAccumulatorBase
+from gradquorum.api.accumulators import ConditionalAccumulator, SparseConditionalAccumulator
+from gradquorum.api.connect import attach, connect
+from gradquorum.api.groups import AccumulatorGroup, GroupGradient
+from gradquorum.core.engine import engine_name
+from gradquorum.core.errors import (
     CancelledError,
     ClosedError,
     DeadlineExceededError,
@@ -21,12 +24,10 @@ from gradquorum.errors import (
     StaleGradientWarning,
     UnavailableError,
 )
-from gradquorum.groups import AccumulatorGroup, GroupGradient
-from gradquorum.indexed_slices import IndexedSlices, SparseGradient
-from gradquorum.processes import attach, connect
-from gradquorum.receipts import ApplyReceipt, ApplyStatus
-from gradquorum.specs import DenseSpec, SparseSpec
-from gradquorum.staleness import Defer, Weighted, Window
+from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
+from gradquorum.core.inputs.staleness import Defer, Weighted, Window
+from gradquorum.core.values.gradients import IndexedSlices, SparseGradient
+from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 from gradquorum.training import SyncReplicas
 
 _MODULES = {
@@ -46,8 +47,8 @@ if TYPE_CHECKING:
     from gradquorum import tensorflow as tensorflow
     from gradquorum import torch as torch
     from gradquorum import typing as typing
-    from gradquorum.server import Server
-    from gradquorum.tables import shared_table
+    from gradquorum.api.server import Server
+    from gradquorum.tables.shared import shared_table
 
 __all__ = [
     "AccumulatorGroup",
@@ -82,6 +83,8 @@ __all__ = [
     "shared_table",
 ]
 
+_legacy_names.install_aliases()
+
 
 def __dir__() -> list[str]:
     """List the public names; modules only if what they need is installed, as `help` looks at all of them."""
@@ -95,14 +98,14 @@ if not TYPE_CHECKING:  # else every misspelt name would be an Any
     def __getattr__(name: str) -> Any:
         """Load what only some programs need when it is first named."""
         if name == "Server":
-            from gradquorum.server import Server
+            from gradquorum.api.server import Server
 
             return Server
         if name == "shared_table":
-            from gradquorum.tables import shared_table
+            from gradquorum.tables.shared import shared_table
 
             return shared_table
-        if name in _MODULES:
+        if name in _MODULES or name in _legacy_names.MOVED or name == "tables":
             import importlib
 
             return importlib.import_module(f"{__name__}.{name}")

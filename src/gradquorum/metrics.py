@@ -9,11 +9,11 @@ from prometheus_client import Metric
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
-from gradquorum.errors import ClosedError, UnavailableError
-from gradquorum.rounds.records import Overview
+from gradquorum.core.errors import ClosedError, UnavailableError
+from gradquorum.core.rounds.records import Overview
 from gradquorum.targets.interface import PRIVATE
-from gradquorum.targets.process.client import connect_to
-from gradquorum.targets.process.overviews import look
+from gradquorum.targets.process.client.overviews import look
+from gradquorum.targets.process.client.session import connect_to
 
 __all__ = ["ServerCollector"]
 

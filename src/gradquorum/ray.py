@@ -7,13 +7,13 @@ from collections.abc import Mapping
 from concurrent.futures import Future
 from typing import Any, NamedTuple, Self, TypeVar
 
-from gradquorum.arrays import as_integer
-from gradquorum.errors import InvalidArgumentError
-from gradquorum.handle import AbstractAccumulator
-from gradquorum.receipts import ApplyReceipt
-from gradquorum.rounds.membership import Worker
-from gradquorum.targets.ray.where import Target
-from gradquorum.terms import check_timeout, check_worker
+from gradquorum.api.base import AbstractAccumulator
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.inputs.arguments import check_timeout, check_worker
+from gradquorum.core.inputs.arrays import as_integer
+from gradquorum.core.rounds.membership import Worker
+from gradquorum.core.values.receipts import ApplyReceipt
+from gradquorum.targets.ray.options import Target
 
 __all__ = ["Pipeline", "ShardedGradient", "Target", "take_shards", "watch"]
 
@@ -44,7 +44,7 @@ class Pipeline:
         if not 1 <= number <= 64:
             raise InvalidArgumentError(f"max_in_flight: expected 1 to 64, got {number}")
         target = _on_ray(accumulator)
-        from gradquorum.targets.ray.pipeline import SubmittingTarget, submitting
+        from gradquorum.targets.ray.client.pipeline import SubmittingTarget, submitting
 
         self._handle = target  # it closes when nobody refers to it
         self._target = SubmittingTarget(target._sender, target._client, number)
@@ -137,8 +137,8 @@ def watch(accumulator: AbstractAccumulator[Any], calls: Mapping[W, Any]) -> None
 
 def _on_ray(accumulator: AbstractAccumulator[Any]) -> Any:
     """Return the target of an accumulator on Ray."""
-    from gradquorum.targets.ray.target import RayTarget
-    from gradquorum.targets.ray.unpickling import PendingTarget
+    from gradquorum.targets.ray.client.target import RayTarget
+    from gradquorum.targets.ray.client.unpickling import PendingTarget
 
     target = accumulator._target
     if not isinstance(target, (RayTarget, PendingTarget)):

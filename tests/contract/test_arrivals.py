@@ -6,8 +6,9 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum import Defer, Weighted, Window, arrivals
-from gradquorum.arrivals import MOST_ARRIVALS, arrival_report
+from gradquorum import Defer, Weighted, Window
+from gradquorum.core.rounds import arrivals
+from gradquorum.core.rounds.arrivals import MOST_ARRIVALS, arrival_report
 from tests.support import accept, accept_many, apply
 
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 import gradquorum as gq
 from gradquorum import Defer, Weighted
-from gradquorum.checkpoint import read_checkpoint, write_checkpoint
+from gradquorum.core.checkpoint.files import read_checkpoint, write_checkpoint
 from tests.support import accept, available_engines, drain, unchanged
 
 pytest.importorskip("safetensors")

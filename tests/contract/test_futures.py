@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.targets.waits import TakeFuture
+from gradquorum.targets.futures import TakeFuture
 from tests.support import (
     TARGETS,
     TIMEOUT,

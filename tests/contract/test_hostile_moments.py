@@ -12,8 +12,9 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum import background as background_module
-from gradquorum.targets import background_take, local, waits
+from gradquorum.core.system import background as background_module
+from gradquorum.targets import background_take, local
+from gradquorum.targets import futures as waits
 from tests.support import TIMEOUT, Call, accept, available_engines, column, only_local, wait_for_waiters
 
 

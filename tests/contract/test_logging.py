@@ -8,7 +8,7 @@ import time
 import pytest
 
 import gradquorum as gq
-from gradquorum.targets import waits as waits_module
+from gradquorum.targets import futures as waits_module
 from tests.support import TIMEOUT, accept, apply, wait_until
 
 

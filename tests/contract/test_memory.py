@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.engine import trim_memory
+from gradquorum.core.engine import trim_memory
 from tests.support import accept, available_engines, only_local, slow_beyond_local, wait_for_servers
 
 MIB = 1 << 20

@@ -7,7 +7,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum import ApplyStatus, Defer, Weighted, Window
-from gradquorum.staleness import from_words, to_words
+from gradquorum.core.inputs.staleness import from_words, to_words
 from tests.late import POLICIES, at_step, late, only_where_functions_are
 from tests.support import accept, assert_rows, column, unchanged
 

@@ -172,7 +172,7 @@ def test_worker_whose_gradient_was_dropped_has_been_heard_from(make):
 
 
 def test_a_chief_that_waits_long_logs_who_is_missing(make, monkeypatch, caplog):
-    monkeypatch.setattr("gradquorum.targets.waits.FIRST_LOG_SECONDS", 0.0)
+    monkeypatch.setattr("gradquorum.targets.futures.FIRST_LOG_SECONDS", 0.0)
     acc = make_acc(make, 2)
     with gq.SyncReplicas(acc, 2, num_workers=2, update=ignore) as sync, caplog.at_level(logging.WARNING, "gradquorum"):
         apply_and_leave(sync, 1)
@@ -184,7 +184,7 @@ def test_a_chief_that_waits_long_logs_who_is_missing(make, monkeypatch, caplog):
 
 
 def test_worker_that_waits_long_for_the_chief_logs_it(make, monkeypatch, caplog):
-    monkeypatch.setattr("gradquorum.targets.waits.FIRST_LOG_SECONDS", 0.0)
+    monkeypatch.setattr("gradquorum.targets.futures.FIRST_LOG_SECONDS", 0.0)
     monkeypatch.setattr("gradquorum.training.worker._LOOK_SECONDS", 0.05)
     with gq.SyncReplicas(make_acc(make, 1), 1, num_workers=1, update=ignore) as sync, sync.worker(0) as worker:
         worker.begin()

@@ -7,7 +7,7 @@ import threading
 import numpy as np
 import pytest
 
-import gradquorum.engine
+import gradquorum.core.engine
 from tests.support import TIMEOUT, wait_until
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
@@ -305,4 +305,4 @@ def test_number_of_several_entries_with_which_tensorflows_own_ends_the_process(t
 
 def test_the_engine_is_the_one_of_the_library(built):
     reducer = built.acc._backend._store._reducer
-    assert type(reducer).__module__.endswith(gradquorum.engine.engine_name)
+    assert type(reducer).__module__.endswith(gradquorum.core.engine.engine_name)

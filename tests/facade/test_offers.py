@@ -22,7 +22,7 @@ def acc(target):
 @pytest.fixture
 def watched(gqtf):
     """Return the takes of an accumulator, with a listener that notes all that it is told."""
-    from gradquorum.tensorflow.begun_takes import AbstractListener, BegunTakes
+    from gradquorum.tensorflow.pending_takes import AbstractListener, BegunTakes
 
     class Listener(AbstractListener):
         def __init__(self):
@@ -60,7 +60,7 @@ def begin(offers, num_required=1):
 
 def mark(line):
     """Do what the operation does after which a round counts as delivered."""
-    from gradquorum.tensorflow import lifelines
+    from gradquorum.tensorflow import run_finalizers as lifelines
 
     line[0] = lifelines._MARKED
 
@@ -120,7 +120,7 @@ def test_round_of_a_take_that_is_cut_off_goes_back(acc, offers):
 
 
 def test_withdrawal_that_a_server_does_not_answer_holds_up_no_other_run(watched):
-    from gradquorum.tensorflow.lifelines import catch_up
+    from gradquorum.tensorflow.run_finalizers import catch_up
 
     withdrawing, go_on = threading.Event(), threading.Event()
 
@@ -156,7 +156,7 @@ def test_take_leaves_its_line_though_ctrl_c_cuts_off_who_waits_for_that(acc, off
 
 
 def test_end_of_the_program_waits_for_the_listener(acc, offers, monkeypatch):
-    from gradquorum.tensorflow import begun_takes
+    from gradquorum.tensorflow import pending_takes as begun_takes
 
     go_on, waits = threading.Event(), []
     monkeypatch.setattr(offers.listener, "delivered", lambda number: go_on.wait(TIMEOUT))

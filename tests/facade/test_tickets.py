@@ -42,7 +42,7 @@ class Take:
 
     def mark(self):
         """Do what the operation does after which a round counts as delivered."""
-        from gradquorum.tensorflow import lifelines
+        from gradquorum.tensorflow import run_finalizers as lifelines
 
         self._line[0] = lifelines._MARKED
 
@@ -193,7 +193,7 @@ def test_lifeline_that_is_cut_while_the_store_is_at_work_is_no_deadlock(store):
 
 @pytest.mark.usefixtures("gqtf")
 def test_ctrl_c_while_lifelines_are_caught_up_with_holds_up_nobody(run_thread):
-    from gradquorum.tensorflow.lifelines import catch_up
+    from gradquorum.tensorflow.run_finalizers import catch_up
 
     entry = 0
     while cut_off(catch_up, entry, ("call", "c_return")):

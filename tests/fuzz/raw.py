@@ -6,8 +6,8 @@ import math
 import numpy as np
 
 from gradquorum import _native
-from gradquorum.engine.interface import ReducerSpec
-from gradquorum.engine.reference import ReferenceEngine
+from gradquorum.core.engine.interface import ReducerSpec
+from gradquorum.core.engine.reference import ReferenceEngine
 from tests.fuzz.boundary import check
 from tests.fuzz.hostile import (
     BFLOAT16,

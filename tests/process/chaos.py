@@ -11,9 +11,9 @@ from dataclasses import dataclass
 import numpy as np
 
 import gradquorum as gq
-from gradquorum.targets.process import messages as m
-from gradquorum.targets.process.channel import ANSWER_SECONDS
-from gradquorum.targets.process.client import Client
+from gradquorum.targets.process.client.session import Client
+from gradquorum.targets.process.protocol import messages as m
+from gradquorum.targets.process.protocol.channel import ANSWER_SECONDS
 
 NAME = "chaos"
 NUM_WORKERS = 6

@@ -86,7 +86,8 @@ def make_and_die(connection):
 def host(connection, address, answer_seconds=None):
     """Be a server until told; with short deadlines, say often that replies are to come."""
     import gradquorum as gq
-    from gradquorum.targets.process import link, server
+    from gradquorum.targets.process.server import connection as link
+    from gradquorum.targets.process.server import service as server
 
     if answer_seconds is not None:
         server.HEARTBEAT_SECONDS = link.HEARTBEAT_SECONDS = answer_seconds / 5
@@ -97,7 +98,7 @@ def host(connection, address, answer_seconds=None):
 
 def die_sending(kind):
     """Let this process die as it is about to send a message of this kind."""
-    from gradquorum.targets.process.client import Client
+    from gradquorum.targets.process.client.session import Client
 
     send = Client.send
 
@@ -130,7 +131,7 @@ def take_and_die(address, name, kind):
 def take_and_die_unanswered(address, name, how, seconds):
     """Be killed when the answer to the acknowledgement has lain unread for so long."""
     import gradquorum as gq
-    from gradquorum.targets.process.client import Client
+    from gradquorum.targets.process.client.session import Client
 
     send = Client.send
 

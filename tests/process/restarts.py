@@ -12,8 +12,8 @@ from dataclasses import dataclass
 import numpy as np
 
 import gradquorum as gq
-from gradquorum.targets.process import messages as m
-from gradquorum.targets.process.client import Client
+from gradquorum.targets.process.client.session import Client
+from gradquorum.targets.process.protocol import messages as m
 from tests.process import chaos
 
 NUM_WORKERS = 4

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 import gradquorum as gq
-from gradquorum.targets.process import address as addresses
-from gradquorum.targets.process.address import Address
+from gradquorum.targets.process.protocol import address as addresses
+from gradquorum.targets.process.protocol.address import Address
 from tests.support import cut_off
 
 

@@ -10,10 +10,12 @@ import pytest
 import gradquorum as gq
 from benchmarks.bench_process import be_idle_clients
 from gradquorum.targets.interface import Terms
-from gradquorum.targets.process import channel, client, states
-from gradquorum.targets.process.room import Room
-from gradquorum.targets.process.sending import Sender
-from gradquorum.targets.process.server import Service
+from gradquorum.targets.process.client import session as client
+from gradquorum.targets.process.client.apply import Sender
+from gradquorum.targets.process.protocol import channel
+from gradquorum.targets.process.protocol import state as states
+from gradquorum.targets.process.server.budget import Room
+from gradquorum.targets.process.server.service import Service
 from tests.process.rows import ROWS, sparse
 from tests.process.running import exit_code, start_connected
 from tests.support import TIMEOUT, accept, num_blocked, wait_until

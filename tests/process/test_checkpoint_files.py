@@ -15,9 +15,10 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.checkpoint import read_checkpoint, read_spec
-from gradquorum.targets.process import checkpoints, requests
-from gradquorum.targets.process.hosted import HostedRound
+from gradquorum.core.checkpoint.files import read_checkpoint, read_spec
+from gradquorum.targets.process.server import checkpoints
+from gradquorum.targets.process.server import handlers as requests
+from gradquorum.targets.process.server.registry import HostedRound
 from tests.process.keeping import LATE, after_a_crash_now, files, serving, sparse
 from tests.process.leftovers import descriptors
 from tests.support import STRICT_PYTHON, TIMEOUT, accept, apply, assert_rows, wait_until
@@ -122,7 +123,7 @@ def test_folder_is_free_when_its_server_is_closed_although_a_child_has_not_close
 FORK = """
 import os, sys
 import gradquorum as gq
-from gradquorum.targets.process.hosted import Rounds
+from gradquorum.targets.process.server.registry import Rounds
 restore, ends = Rounds.restore_all, os.pipe()
 def forking(rounds):
     global child

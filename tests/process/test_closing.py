@@ -12,12 +12,12 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.targets.process import address as addresses
-from gradquorum.targets.process.channel import BrokenChannel, Channel
-from gradquorum.targets.process.client import Client
-from gradquorum.targets.process.session import Session
-from gradquorum.targets.process.taking import Taking
-from gradquorum.targets.process.target import ProcessTarget
+from gradquorum.targets.process.client.session import Client
+from gradquorum.targets.process.client.target import ProcessTarget
+from gradquorum.targets.process.protocol import address as addresses
+from gradquorum.targets.process.protocol.channel import BrokenChannel, Channel
+from gradquorum.targets.process.server.sessions import Session
+from gradquorum.targets.process.server.take import Taking
 from tests.process.leftovers import descriptors
 from tests.support import TIMEOUT, accept, cut_off, servers, wait_for_waiters, wait_until
 

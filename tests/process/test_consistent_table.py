@@ -11,7 +11,8 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum import memory_file, tables
+from gradquorum.core.system import memfd as memory_file
+from gradquorum.tables import shared as tables
 from tests.process import children
 from tests.process.running import exit_code, start
 from tests.support import Call, again, cut_off

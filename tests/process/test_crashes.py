@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.rounds.round import Round
-from gradquorum.targets.process import checkpoints
-from gradquorum.targets.process.hosted import HostedRound
+from gradquorum.core.rounds.round import Round
+from gradquorum.targets.process.server import checkpoints
+from gradquorum.targets.process.server.registry import HostedRound
 from tests.process import children
 from tests.process.keeping import after_a_crash_now, copied, files, serving, sparse
 from tests.process.running import exit_code, kill, start
@@ -118,7 +118,7 @@ def test_round_on_its_way_comes_again_whole_and_alone_with_its_step(folder, run_
 
 
 def test_round_that_is_given_back_after_it_had_arrived_is_saved_as_such(folder, monkeypatch):
-    from gradquorum.targets.process.client import Client
+    from gradquorum.targets.process.client.session import Client
 
     with serving(folder) as server:
         acc = sparse(server)

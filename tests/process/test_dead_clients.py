@@ -7,8 +7,9 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.targets.process import channel, client
-from gradquorum.targets.process.hosted import Rounds
+from gradquorum.targets.process.client import session as client
+from gradquorum.targets.process.protocol import channel
+from gradquorum.targets.process.server.registry import Rounds
 from tests.process import children
 from tests.process.rows import ROWS, sparse
 from tests.process.running import exit_code, hear, kill, start, start_connected

@@ -11,7 +11,8 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.targets.process import channel, client
+from gradquorum.targets.process.client import session as client
+from gradquorum.targets.process.protocol import channel
 from tests.process import children
 from tests.process.rows import ROWS, sparse
 from tests.process.running import hear, kill, start_connected

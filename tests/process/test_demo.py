@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from gradquorum.cli import main
-from gradquorum.cli.corpus import Corpus
-from gradquorum.cli.training import Examples, Settings, Training
+from gradquorum.cli.demo.corpus import Corpus
+from gradquorum.cli.demo.training import Examples, Settings, Training
 from tests.support import TEXT
 
 SETTINGS = Settings(workers=3, required=3, dim=8, batch_size=128)

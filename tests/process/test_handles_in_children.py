@@ -68,7 +68,7 @@ def test_fork_after_use_raises_in_the_child_where_a_new_handle_works():
 FORK_WHILE_CONNECTING = """
 import os, signal, sys, threading
 import gradquorum as gq
-from gradquorum.targets.process.channel import Channel
+from gradquorum.targets.process.protocol.channel import Channel
 
 connecting, forked, show_key = threading.Event(), threading.Event(), Channel.show_key
 

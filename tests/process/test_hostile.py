@@ -16,9 +16,9 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.targets.process import messages
-from gradquorum.targets.process.channel import ANSWER_SECONDS
-from gradquorum.targets.process.encoding import FROM_SERVER, encode
+from gradquorum.targets.process.protocol import messages
+from gradquorum.targets.process.protocol.channel import ANSWER_SECONDS
+from gradquorum.targets.process.protocol.codec import FROM_SERVER, encode
 from tests.process import children
 from tests.process.running import exit_code, hear, start_connected
 from tests.support import TIMEOUT, wait_until
@@ -235,7 +235,7 @@ def test_h3_whatever_sizes_a_client_claims_the_round_can_be_taken(server, name, 
 
 
 def test_client_that_does_not_read_holds_up_no_close(tmp_path, monkeypatch):
-    monkeypatch.setattr("gradquorum.targets.process.server._CLOSE_SECONDS", 0.1)
+    monkeypatch.setattr("gradquorum.targets.process.server.service._CLOSE_SECONDS", 0.1)
     with gq.Server(tmp_path / "server") as server, connect(server.address) as sock:
         take = gq.SparseConditionalAccumulator("float32", target=server.address).submit_take(1)
         show_key(sock, server.address)
@@ -292,7 +292,7 @@ def test_client_with_another_key_is_refused_and_told_so(host, tmp_path):
 
 def test_h6_memory_that_a_client_rewrites_harms_only_its_own_gradient(server, monkeypatch):
     """The block is written to after it was committed: ids and values were the client's to choose, and are checked."""
-    from gradquorum.targets.process.client import Client
+    from gradquorum.targets.process.client.session import Client
 
     honest = gq.SparseConditionalAccumulator("float32", (2000, 4), "h6", target=server.address, compact=False)
     acc = gq.attach("h6", server.address)

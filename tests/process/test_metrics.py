@@ -12,7 +12,7 @@ import urllib.request
 import pytest
 
 import gradquorum as gq
-from gradquorum.targets.process.overviews import look
+from gradquorum.targets.process.client.overviews import look
 from tests.support import STRICT_PYTHON, TIMEOUT, accept, wait_until
 
 prometheus_client = pytest.importorskip("prometheus_client")

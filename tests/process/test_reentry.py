@@ -6,9 +6,10 @@ import threading
 import pytest
 
 import gradquorum as gq
-from gradquorum.targets.process import checkpoints, requests
-from gradquorum.targets.process.hosted import Rounds
-from gradquorum.targets.process.messages import Ask
+from gradquorum.targets.process.protocol.messages import Ask
+from gradquorum.targets.process.server import checkpoints
+from gradquorum.targets.process.server import handlers as requests
+from gradquorum.targets.process.server.registry import Rounds
 from tests.process.keeping import files
 from tests.support import TIMEOUT, accept, wait_until
 

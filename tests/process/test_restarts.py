@@ -54,7 +54,7 @@ class Servers:
 
     def num_saved(self):
         """Return how many gradients of the open round are in the folder."""
-        from gradquorum.checkpoint import read_checkpoint
+        from gradquorum.core.checkpoint.files import read_checkpoint
 
         try:
             state = read_checkpoint(self.folder / f"{chaos.NAME}.safetensors")

@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.targets.process import messages
-from gradquorum.targets.process.parts import arrays_of
-from gradquorum.targets.process.sending import Sender
+from gradquorum.targets.process.client.apply import Sender
+from gradquorum.targets.process.protocol import messages
+from gradquorum.targets.process.protocol.layout import arrays_of
 
 DIM = 64
 SMALL, LARGE = 16, 1024

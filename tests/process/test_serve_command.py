@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 import gradquorum as gq
-from gradquorum.targets.process import address as addresses
+from gradquorum.targets.process.protocol import address as addresses
 from tests.process.rows import ROWS, sparse
 from tests.support import STRICT_PYTHON, TIMEOUT, accept, wait_until
 

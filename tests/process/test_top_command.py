@@ -5,8 +5,8 @@ import subprocess
 import pytest
 
 import gradquorum as gq
-from gradquorum.rounds.records import Overview
-from gradquorum.targets.process.overviews import look
+from gradquorum.core.rounds.records import Overview
+from gradquorum.targets.process.client.overviews import look
 from tests.support import STRICT_PYTHON, TIMEOUT, accept, wait_until
 
 

@@ -18,7 +18,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.daemon import Daemon
+from gradquorum.core.system.threads import Daemon
 from tests.support import (
     TARGETS,
     TIMEOUT,

@@ -6,8 +6,10 @@ What a test gets is the real coordinator and real shards in processes of their o
 import asyncio
 import contextlib
 
-from gradquorum.targets.ray import client, cluster, coordinator
-from gradquorum.targets.ray.coordinator import Coordinator
+from gradquorum.targets.ray import cluster
+from gradquorum.targets.ray.client import session as client
+from gradquorum.targets.ray.coordinator import actor as coordinator
+from gradquorum.targets.ray.coordinator.actor import Coordinator
 from gradquorum.targets.ray.shard import Shard
 
 

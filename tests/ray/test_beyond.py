@@ -10,8 +10,8 @@ import pytest
 
 import gradquorum as gq
 import gradquorum.ray as gqr
-from gradquorum.targets.ray import coordinator
-from gradquorum.targets.ray.taking import Taker
+from gradquorum.targets.ray.client.take import Taker
+from gradquorum.targets.ray.coordinator import actor as coordinator
 from tests.support import TIMEOUT, Call, assert_rows, look_into, num_blocked, wait_for_waiters, wait_until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]

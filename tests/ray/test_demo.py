@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from gradquorum.cli import main
-from gradquorum.cli.corpus import Corpus
-from gradquorum.cli.training import Examples, Settings, Training
+from gradquorum.cli.demo.corpus import Corpus
+from gradquorum.cli.demo.training import Examples, Settings, Training
 from tests.support import TEXT
 
 pytestmark = [

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
+from gradquorum.core.rounds import waiters
 from gradquorum.ray import Pipeline, Target
-from gradquorum.rounds import waiters
 from gradquorum.targets.ray.cluster import find_coordinator
 from tests.support import TIMEOUT, Call, assert_rows, look_into, num_blocked, wait_for_waiters, wait_until
 

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 import gradquorum as gq
+from gradquorum.core.inputs.specs import Options, RoundSpec
 from gradquorum.ray import Target
-from gradquorum.specs import Options, RoundSpec
-from gradquorum.targets.ray import coordinator
-from gradquorum.targets.ray.coordinator import Coordinator
+from gradquorum.targets.ray.coordinator import actor as coordinator
+from gradquorum.targets.ray.coordinator.actor import Coordinator
 from tests.support import TIMEOUT
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]

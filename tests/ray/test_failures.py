@@ -7,9 +7,9 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.ray import watch
-from gradquorum.targets.ray.ground import Ground
-from gradquorum.targets.ray.records import Part
-from gradquorum.targets.ray.wire import pack_rows
+from gradquorum.targets.ray.coordinator.committed import Ground
+from gradquorum.targets.ray.protocol.codec import pack_rows
+from gradquorum.targets.ray.protocol.messages import Part
 from tests.support import Call, assert_rows, look_into, wait_for_waiters, wait_until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]

@@ -8,7 +8,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.ray import Pipeline, Target
-from gradquorum.targets.ray import client
+from gradquorum.targets.ray.client import session as client
 from tests.support import TIMEOUT, Call, assert_rows, assert_same_bits, look_into, wait_for_waiters, wait_until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]

@@ -5,8 +5,8 @@ import signal
 
 import pytest
 
-from gradquorum.targets.ray import sending
-from gradquorum.targets.ray.client import Client
+from gradquorum.targets.ray.client import apply as sending
+from gradquorum.targets.ray.client.session import Client
 from tests.support import TIMEOUT, Call, look_into, num_blocked, wait_until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.usefixtures("pooled")]

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import gradquorum
-from gradquorum.server import AccumulatorOptions, GroupOptions
+from gradquorum.api.server import AccumulatorOptions, GroupOptions
 
 pytest.importorskip("mypy")
 

@@ -1,12 +1,12 @@
-"""The rule of `gradquorum.rounds.takes`: nothing of the user's can run within a commit."""
+"""The rule of `gradquorum.core.rounds.takes`: nothing of the user's can run within a commit."""
 
 import dis
 import inspect
 
 import pytest
 
-from gradquorum.rounds import round as round_module
-from gradquorum.rounds import takes, waiters
+from gradquorum.core.rounds import round as round_module
+from gradquorum.core.rounds import takes, waiters
 
 MARK = "# Commit."
 

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.targets.compaction import Compactor
+from gradquorum.core.host.compaction import Compactor
 
 
 def test_log_not_worth_merging_is_looked_at_again_only_when_it_has_grown_by_a_tenth(monkeypatch):

@@ -5,10 +5,10 @@ import sys
 import numpy as np
 import pytest
 
-from gradquorum.engine.interface import ReducerSpec
-from gradquorum.engine.reference import ReferenceEngine
+from gradquorum.core.engine.interface import ReducerSpec
+from gradquorum.core.engine.reference import ReferenceEngine
 
-native_module = pytest.importorskip("gradquorum.engine.native", exc_type=ImportError)
+native_module = pytest.importorskip("gradquorum.core.engine.native", exc_type=ImportError)
 _native = native_module._native
 NATIVE = native_module.NativeEngine()
 SPEC = ReducerSpec(np.dtype("f4"), np.dtype("f4"), "MEAN", 2)

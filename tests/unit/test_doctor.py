@@ -4,7 +4,7 @@ import os
 import subprocess
 import sys
 
-from gradquorum.engine import engine_name
+from gradquorum.core.engine import engine_name
 from tests.support import TIMEOUT
 
 

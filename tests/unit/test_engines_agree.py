@@ -7,12 +7,12 @@ import weakref
 import numpy as np
 import pytest
 
-from gradquorum.engine.interface import ReducerSpec
-from gradquorum.engine.reference import ReferenceEngine
-from gradquorum.engine.splitting import parts_of, values_at
+from gradquorum.core.engine.interface import ReducerSpec
+from gradquorum.core.engine.partition import parts_of, values_at
+from gradquorum.core.engine.reference import ReferenceEngine
 from tests.fuzz.hostile import BFLOAT16, MEANS, PAIRS, layout, numbers, real, same_bits
 
-native_module = pytest.importorskip("gradquorum.engine.native", exc_type=ImportError)
+native_module = pytest.importorskip("gradquorum.core.engine.native", exc_type=ImportError)
 _native = native_module._native
 NATIVE = native_module.NativeEngine()
 REFERENCE = ReferenceEngine()

@@ -7,7 +7,7 @@ import time
 import numpy as np
 import pytest
 
-from gradquorum.engine import ReducerSpec, get_engine
+from gradquorum.core.engine import ReducerSpec, get_engine
 from tests.support import TIMEOUT, available_engines
 
 pytestmark = pytest.mark.skipif("native" not in available_engines(), reason="NumPy decides for the reference engine")

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from gradquorum.engine import available_engines
+from gradquorum.core.engine import available_engines
 
 BOUND = """
 import os, threading, time

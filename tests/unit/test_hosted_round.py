@@ -6,12 +6,12 @@ import sys
 import pytest
 
 import gradquorum as gq
-from gradquorum.engine.reference import ReferenceEngine
-from gradquorum.specs import Options, RoundSpec
+from gradquorum.core.engine.reference import ReferenceEngine
+from gradquorum.core.inputs.specs import Options, RoundSpec
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="several processes need Linux")
 if sys.platform == "linux":
-    from gradquorum.targets.process.hosted import HostedRound
+    from gradquorum.targets.process.server.registry import HostedRound
 
 
 @pytest.mark.parametrize(("asked", "cores", "expected"), [(None, 8, 4), (None, 3, 1), (None, 1, 1), (6, 8, 6)])

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.engine import ReducerSpec, get_engine
+from gradquorum.core.engine import ReducerSpec, get_engine
 from tests.support import assert_same_bits, available_engines
 
 pytestmark = [
@@ -16,8 +16,8 @@ pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="several processes need Linux"),
 ]
 if sys.platform == "linux":
-    from gradquorum.targets.process.parts import arrays_of, gradient_parts, write
-    from gradquorum.validation import check_sparse
+    from gradquorum.core.inputs.validation import check_sparse
+    from gradquorum.targets.process.protocol.layout import arrays_of, gradient_parts, write
 
 DTYPES = [np.dtype(name) for name in ("float32", "float64", "complex64", "int64")]
 NARROW = [np.dtype("float16"), np.dtype(ml_dtypes.bfloat16)]

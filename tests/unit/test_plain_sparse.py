@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.validation import check_sparse, plain_sparse
+from gradquorum.core.inputs.validation import check_sparse, plain_sparse
 
 SPEC = gq.SparseSpec("float32", (9, 4))
 IDS, VALUES = np.array([8, 0, 8]), np.ones((3, 4), np.float32)

@@ -18,8 +18,8 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="several process
 if sys.platform == "linux":
     import resource
 
-    from gradquorum.targets.process.address import _MARK, Address, dial, find_key
-    from gradquorum.targets.process.channel import BrokenChannel, Channel
+    from gradquorum.targets.process.protocol.address import _MARK, Address, dial, find_key
+    from gradquorum.targets.process.protocol.channel import BrokenChannel, Channel
 
 
 @pytest.fixture
@@ -228,7 +228,7 @@ WRITES = {
 def test_write_to_who_has_gone_fails_and_ends_no_program_that_lets_a_signal_end_it(write):
     program = f"""
 import contextlib, signal, socket
-from gradquorum.targets.process.channel import BrokenChannel, Channel
+from gradquorum.targets.process.protocol.channel import BrokenChannel, Channel
 signal.signal(signal.SIGPIPE, signal.SIG_DFL)
 here, there = socket.socketpair()
 there.close()
@@ -242,7 +242,7 @@ with contextlib.suppress(BrokenChannel, BrokenPipeError):
 def test_channel_that_outlives_the_modules_of_a_program_that_ends_is_closed_without_a_word():
     program = """
 import socket, time
-from gradquorum.targets.process.channel import Channel
+from gradquorum.targets.process.protocol.channel import Channel
 here, there = socket.socketpair()
 there.close()
 channel = Channel(here)

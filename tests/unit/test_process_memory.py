@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.memory_file import map_private, map_shared
+from gradquorum.core.system.memfd import map_private, map_shared
 from tests.process.leftovers import descriptors
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="several processes need Linux")
@@ -19,9 +19,9 @@ if sys.platform == "linux":
     import fcntl
     import resource
 
-    from gradquorum.targets.process.lending import Blocks
-    from gradquorum.targets.process.memory import SharedMemory, as_bytes, make_memory
-    from gradquorum.targets.process.parts import LEND_FROM_BYTES, num_bytes_of, write, write_file
+    from gradquorum.targets.process.protocol.layout import LEND_FROM_BYTES, num_bytes_of, write, write_file
+    from gradquorum.targets.process.protocol.memory import SharedMemory, as_bytes, make_memory
+    from gradquorum.targets.process.server.buffers import Blocks
 
 
 @pytest.fixture(params=["as it is", "as conda's"])
@@ -76,7 +76,9 @@ def test_memory_that_is_not_there_is_refused(num_bytes):
 
 def test_memory_is_made_where_nothing_says_how_much_is_available(monkeypatch):
     meminfo = "MemTotal: 1 kB\n"  # without MemAvailable
-    monkeypatch.setattr("gradquorum.targets.process.memory.open", lambda _: io.StringIO(meminfo), raising=False)
+    monkeypatch.setattr(
+        "gradquorum.targets.process.protocol.memory.open", lambda _: io.StringIO(meminfo), raising=False
+    )
     os.close(make_memory(1 << 24))
 
 

@@ -8,18 +8,18 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.specs import Options, RoundSpec
+from gradquorum.core.inputs.specs import Options, RoundSpec
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="several processes need Linux")
 if sys.platform == "linux":
-    from gradquorum.targets.process import messages as m
-    from gradquorum.targets.process.encoding import FROM_CLIENT, FROM_SERVER, encode
-    from gradquorum.targets.process.failures import to_error, to_failure
-    from gradquorum.targets.process.parts import arrays_of, gradient_parts, write
-    from gradquorum.targets.process.specs import from_spec, to_spec
-    from gradquorum.targets.process.states import pack, unpack
-    from gradquorum.targets.texts import from_worker, to_worker
-    from gradquorum.validation import check_dense, check_sparse
+    from gradquorum.core.inputs.validation import check_dense, check_sparse
+    from gradquorum.targets.codec import from_worker, to_worker
+    from gradquorum.targets.process.protocol import messages as m
+    from gradquorum.targets.process.protocol.codec import FROM_CLIENT, FROM_SERVER, encode
+    from gradquorum.targets.process.protocol.failures import to_error, to_failure
+    from gradquorum.targets.process.protocol.layout import arrays_of, gradient_parts, write
+    from gradquorum.targets.process.protocol.specs import from_spec, to_spec
+    from gradquorum.targets.process.protocol.state import pack, unpack
 
 
 def travelled(message, decoder):

@@ -10,21 +10,21 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.receipts import ApplyReceipt, ApplyStatus
-from gradquorum.specs import Options, RoundSpec
+from gradquorum.core.inputs.specs import Options, RoundSpec
+from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 from gradquorum.targets.interface import Terms
-from gradquorum.targets.ray import client as ray_client
-from gradquorum.targets.ray import sending
-from gradquorum.targets.ray.client import Client
-from gradquorum.targets.ray.ground import Ground
-from gradquorum.targets.ray.losses import Losses
-from gradquorum.targets.ray.pipeline import SubmittingTarget
-from gradquorum.targets.ray.planning import RemoteReducer, Shards, compacted
-from gradquorum.targets.ray.queue import TakeQueue
-from gradquorum.targets.ray.records import Judged, OfferedContent, Part, Prepared, Recorded, Resumed, Void
+from gradquorum.targets.ray.client import apply as sending
+from gradquorum.targets.ray.client import session as ray_client
+from gradquorum.targets.ray.client.in_flight import Losses
+from gradquorum.targets.ray.client.pipeline import SubmittingTarget
+from gradquorum.targets.ray.client.session import Client
+from gradquorum.targets.ray.client.take import Taker
+from gradquorum.targets.ray.coordinator.committed import Ground
+from gradquorum.targets.ray.coordinator.reducers import RemoteReducer, Shards, compacted
+from gradquorum.targets.ray.coordinator.take import TakeQueue
+from gradquorum.targets.ray.protocol.codec import pack_judged, pack_rows
+from gradquorum.targets.ray.protocol.messages import Judged, OfferedContent, Part, Prepared, Recorded, Resumed, Void
 from gradquorum.targets.ray.shard import Shard
-from gradquorum.targets.ray.taking import Taker
-from gradquorum.targets.ray.wire import pack_judged, pack_rows
 from tests.support import TIMEOUT, Call, cut_off
 
 SPEC = RoundSpec("sparse", {"": gq.SparseSpec("float64", (1000, 1), "SUM")}, Options())

@@ -11,17 +11,20 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.receipts import ApplyStatus
-from gradquorum.specs import Options, RoundSpec
+from gradquorum.core.inputs.specs import Options, RoundSpec
+from gradquorum.core.values.receipts import ApplyStatus
 from gradquorum.targets.interface import Terms
-from gradquorum.targets.ray import coordinator, disk, incarnations, taking
-from gradquorum.targets.ray.coordinator import Coordinator
-from gradquorum.targets.ray.records import Detached, Failure, Part, Prepared, Told, Void
+from gradquorum.targets.ray.client import take as taking
+from gradquorum.targets.ray.client.take import Taker
+from gradquorum.targets.ray.client.target import RayTarget
+from gradquorum.targets.ray.coordinator import actor as coordinator
+from gradquorum.targets.ray.coordinator import checkpoints as disk
+from gradquorum.targets.ray.coordinator import recovery as incarnations
+from gradquorum.targets.ray.coordinator.actor import Coordinator
+from gradquorum.targets.ray.options import Target
+from gradquorum.targets.ray.protocol.codec import pack_offers, pack_rows, unpack_judged
+from gradquorum.targets.ray.protocol.messages import Detached, Failure, Part, Prepared, Told, Void
 from gradquorum.targets.ray.shard import Shard
-from gradquorum.targets.ray.taking import Taker
-from gradquorum.targets.ray.target import RayTarget
-from gradquorum.targets.ray.where import Target
-from gradquorum.targets.ray.wire import pack_offers, pack_rows, unpack_judged
 from tests.support import TIMEOUT
 
 TOKEN = b"0123456789abcdef"

@@ -10,20 +10,20 @@ import pytest
 
 import gradquorum as gq
 from benchmarks.simulate_ray import Costs, Load, bounds, check, fit, on_one_machine, simulate
-from gradquorum.engine import get_engine
-from gradquorum.engine.splitting import parts_of
-from gradquorum.receipts import ApplyReceipt, ApplyStatus
-from gradquorum.rounds.marks import NO_MARKS
-from gradquorum.rounds.records import Contribution
+from gradquorum.core.engine import get_engine
+from gradquorum.core.engine.partition import parts_of
+from gradquorum.core.rounds.dedup import NO_MARKS
+from gradquorum.core.rounds.records import Contribution
+from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 from gradquorum.targets.interface import Terms
-from gradquorum.targets.ray import disk
-from gradquorum.targets.ray.ground import Ground
-from gradquorum.targets.ray.incarnations import Incarnations
-from gradquorum.targets.ray.losses import Losses
-from gradquorum.targets.ray.pipeline import SubmittingTarget
-from gradquorum.targets.ray.records import Judged, Part, Resumed, Standing
-from gradquorum.targets.ray.splitting import join
-from gradquorum.targets.ray.wire import pack_rows, unpack_rows
+from gradquorum.targets.ray.client.in_flight import Losses
+from gradquorum.targets.ray.client.pipeline import SubmittingTarget
+from gradquorum.targets.ray.coordinator import checkpoints as disk
+from gradquorum.targets.ray.coordinator.committed import Ground
+from gradquorum.targets.ray.coordinator.recovery import Incarnations
+from gradquorum.targets.ray.protocol.codec import pack_rows, unpack_rows
+from gradquorum.targets.ray.protocol.messages import Judged, Part, Resumed, Standing
+from gradquorum.targets.ray.protocol.sharding import join
 from tests.support import TIMEOUT
 
 

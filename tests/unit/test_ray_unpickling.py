@@ -5,7 +5,7 @@ import threading
 import pytest
 
 import gradquorum as gq
-from gradquorum.targets.ray import unpickling
+from gradquorum.targets.ray.client import unpickling
 
 
 def test_handle_that_fails_to_attach_later_says_why_when_it_is_used_and_counts_as_closed(monkeypatch):

@@ -6,11 +6,11 @@ import pytest
 from msgspec.structs import astuple
 
 import gradquorum as gq
-from gradquorum.receipts import ApplyReceipt, ApplyStatus
-from gradquorum.rounds.marks import NO_MARKS, Marks
+from gradquorum.core.rounds.dedup import NO_MARKS, Marks
+from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 from gradquorum.targets.interface import Terms
-from gradquorum.targets.ray import wire
-from gradquorum.targets.ray.records import Entry, Failure, Judged, OfferedContent, Plan, Prepared, Told, Void
+from gradquorum.targets.ray.protocol import codec as wire
+from gradquorum.targets.ray.protocol.messages import Entry, Failure, Judged, OfferedContent, Plan, Prepared, Told, Void
 
 LAST = 2**63 - 1
 

@@ -6,8 +6,8 @@ import pickle
 import pytest
 
 import gradquorum as gq
+from gradquorum.core.inputs.specs import Options, RoundSpec
 from gradquorum.ray import Target
-from gradquorum.specs import Options, RoundSpec
 
 SPECS = [gq.SparseSpec("float32", (None, 3), "SUM"), gq.DenseSpec("complex64"), gq.SparseSpec("bfloat16", (5,))]
 

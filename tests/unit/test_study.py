@@ -9,12 +9,12 @@ from dataclasses import replace
 
 import pytest
 
-import gradquorum.cli.study_command
+import gradquorum.cli.demo.study_command
 from gradquorum.cli import main
-from gradquorum.cli.corpus import Corpus
-from gradquorum.cli.study import Curve, Stragglers, StudySettings, run_study
-from gradquorum.cli.study_report import plot, reached, summarise, target_loss, verdicts
-from gradquorum.cli.training import Examples
+from gradquorum.cli.demo.corpus import Corpus
+from gradquorum.cli.demo.study import Curve, Stragglers, StudySettings, run_study
+from gradquorum.cli.demo.study_report import plot, reached, summarise, target_loss, verdicts
+from gradquorum.cli.demo.training import Examples
 from tests.support import TEXT
 
 SHORT = StudySettings(
@@ -76,7 +76,7 @@ def test_study_when_a_worker_fails_raises_it_and_leaves_no_thread(examples, monk
     def fail(self, batch):
         raise ZeroDivisionError
 
-    monkeypatch.setattr("gradquorum.cli.study.WordVectors.gradients", fail)
+    monkeypatch.setattr("gradquorum.cli.demo.study.WordVectors.gradients", fail)
     with pytest.raises(ZeroDivisionError):
         run_study(examples, replace(SHORT, seconds=60))
 
@@ -148,7 +148,7 @@ def text(tmp_path, monkeypatch):
     def run_short(examples, settings, on_trial):
         return run_study(examples, replace(settings, seconds=0.1, base=0.001), on_trial)
 
-    monkeypatch.setattr(gradquorum.cli.study_command, "run_study", run_short)
+    monkeypatch.setattr(gradquorum.cli.demo.study_command, "run_study", run_short)
     path = tmp_path / "text.txt"
     path.write_text(TEXT)
     return path

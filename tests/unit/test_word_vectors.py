@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.cli.corpus import MAX_BYTES, Corpus, TextError, python_documentation, read_text
-from gradquorum.cli.training import Examples, Settings, Training
-from gradquorum.cli.word_vectors import Adagrad, Batch, NegativeSampler, WordVectors
+from gradquorum.cli.demo.corpus import MAX_BYTES, Corpus, TextError, python_documentation, read_text
+from gradquorum.cli.demo.model import Adagrad, Batch, NegativeSampler, WordVectors
+from gradquorum.cli.demo.training import Examples, Settings, Training
 from tests.support import TEXT
 
 NUM_WORDS, DIM = 7, 5

@@ -6,7 +6,7 @@ import click
 
 from gradquorum import __version__
 from gradquorum.cli.bench import bench
-from gradquorum.cli.demo import demo
+from gradquorum.cli.demo.command import demo
 from gradquorum.cli.doctor import doctor
 from gradquorum.cli.serve import serve
 from gradquorum.cli.top import top

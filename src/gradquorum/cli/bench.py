@@ -14,8 +14,8 @@ import numpy as np
 import numpy.typing as npt
 
 import gradquorum as gq
-from gradquorum.cli.crew import at_work, chosen_number, chosen_place, described, worker_options
-from gradquorum.engine import engine_name
+from gradquorum.cli.launch import at_work, chosen_number, chosen_place, described, worker_options
+from gradquorum.core.engine import engine_name
 
 _MAX_BYTES = 2**32  # of a gradient of each worker
 _BYTES_OF_A_WORKER = 2**26  # of its gradients, which differ, as in training, and so are not all in the caches

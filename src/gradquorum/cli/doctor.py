@@ -16,10 +16,10 @@ import numpy as np
 from click.exceptions import Exit
 
 import gradquorum as gq
-from gradquorum.engine import available_engines
+from gradquorum.core.engine import available_engines
 
 _EXTRAS = {
-    "checkpoint": ("safetensors", "gradquorum.checkpoint"),
+    "checkpoint": ("safetensors", "gradquorum.core.checkpoint.files"),
     "metrics": ("prometheus_client", "gradquorum.metrics"),
     "torch": ("torch", "gradquorum.torch"),
     "jax": ("jax", "gradquorum.jax"),

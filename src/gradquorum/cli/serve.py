@@ -11,7 +11,7 @@ from pathlib import Path
 import click
 
 from gradquorum.cli import drop_output
-from gradquorum.errors import GradQuorumError
+from gradquorum.core.errors import GradQuorumError
 
 _MAX_KEY_BYTES = 4096
 _EVERY_SECONDS = 30.0
@@ -82,8 +82,8 @@ def serve(
         raise click.UsageError("--every needs --checkpoint")
     import resource  # not on Windows
 
-    from gradquorum.server import Server
-    from gradquorum.targets.process.gate import Gate
+    from gradquorum.api.server import Server
+    from gradquorum.core.system.gate import Gate
 
     _fill_standard_streams()
     logging.basicConfig(format="%(asctime)s %(levelname)s: %(message)s")

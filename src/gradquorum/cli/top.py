@@ -14,9 +14,9 @@ from rich.table import Table
 from rich.text import Text
 
 from gradquorum.cli.serve import read_key
-from gradquorum.errors import GradQuorumError
-from gradquorum.rounds.membership import Worker
-from gradquorum.rounds.records import Overview
+from gradquorum.core.errors import GradQuorumError
+from gradquorum.core.rounds.membership import Worker
+from gradquorum.core.rounds.records import Overview
 from gradquorum.targets.interface import PRIVATE
 
 _EVERY_SECONDS = 1.0
@@ -37,8 +37,8 @@ _WIDE = 1000
 @click.option("--once", is_flag=True, help="Look once; also done where the output is no terminal.")
 def top(address: str, authkey_file: Path | None, once: bool) -> None:
     """Show the rounds of a server until Ctrl-C: how many gradients each has and needs, and who has sent none yet."""
-    from gradquorum.targets.process.client import connect_to
-    from gradquorum.targets.process.overviews import look
+    from gradquorum.targets.process.client.overviews import look
+    from gradquorum.targets.process.client.session import connect_to
 
     console = Console(highlight=False, width=None if sys.stdout.isatty() else _WIDE)
     try:

@@ -11,13 +11,13 @@ import numpy as np
 from jax.experimental import io_callback
 from jax.experimental.sparse import BCOO
 
-from gradquorum.errors import InvalidArgumentError, InvalidDTypeError
-from gradquorum.handle import AbstractAccumulator
-from gradquorum.indexed_slices import SparseGradient
+from gradquorum.api.base import AbstractAccumulator
+from gradquorum.api.workers import offer
+from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
+from gradquorum.core.inputs.arguments import check_count, check_flag, check_timeout
+from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
+from gradquorum.core.values.gradients import SparseGradient
 from gradquorum.jax.tracing import is_tracing
-from gradquorum.specs import DenseSpec, SparseSpec
-from gradquorum.terms import check_count, check_flag, check_timeout
-from gradquorum.workers import offer
 
 __all__ = ["apply_grad", "as_bcoo", "id_dtype", "narrowed", "pad_rows", "padding_id", "take_bcoo", "take_grad"]
 

@@ -10,14 +10,14 @@ import jax.numpy as jnp
 import numpy as np
 from jax.experimental import io_callback
 
-from gradquorum.errors import InvalidArgumentError
-from gradquorum.groups import AccumulatorGroup
+from gradquorum.api.groups import AccumulatorGroup
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.inputs.arguments import check_choice, check_count
+from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.jax.gradients import narrowed
 from gradquorum.jax.row_steps import Leaf, find_owners, step_rows
 from gradquorum.jax.tracing import is_tracing
 from gradquorum.jax.windows import Form, Window, as_matrix, check_layout, is_sparse, leaf_of, nothing
-from gradquorum.specs import DenseSpec, SparseSpec
-from gradquorum.terms import check_choice, check_count
 
 __all__ = ["MultiSteps", "MultiStepsState"]
 

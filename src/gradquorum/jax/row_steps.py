@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 from jax.experimental.sparse import BCOO
 
-from gradquorum.errors import InvalidArgumentError
+from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.jax.gradients import id_dtype
 
 __all__ = ["Leaf", "apply_updates", "find_owners", "step_rows"]

@@ -9,8 +9,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.experimental.sparse import BCOO
 
-from gradquorum.errors import InvalidArgumentError
-from gradquorum.groups import AccumulatorGroup
+from gradquorum.api.groups import AccumulatorGroup
+from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.jax.gradients import pad_rows, padding_id
 from gradquorum.jax.row_steps import Leaf
 

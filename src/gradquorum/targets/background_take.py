@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
-from gradquorum.background import Timer, background
-from gradquorum.clock import monotonic
-from gradquorum.rounds.waiters import Deadline, Ticket
-from gradquorum.targets.host import RoundHost
+from gradquorum.core.host.host import RoundHost
+from gradquorum.core.rounds.waiters import Deadline, Ticket
+from gradquorum.core.system.background import Timer, background
+from gradquorum.core.system.clock import monotonic
+from gradquorum.targets.futures import LongWait, log_waiting
 from gradquorum.targets.interface import Merged
-from gradquorum.targets.waits import LongWait, log_waiting
 
 __all__ = ["BackgroundTake", "Withdrawn"]
 

@@ -10,9 +10,9 @@ from typing import Any, TypeVar
 from msgspec import Struct
 from numpy.typing import NDArray
 
-from gradquorum.arrivals import ArrivalReport
-from gradquorum.receipts import ApplyReceipt
-from gradquorum.validation import CheckedGradient
+from gradquorum.core.inputs.validation import CheckedGradient
+from gradquorum.core.rounds.arrivals import ArrivalReport
+from gradquorum.core.values.receipts import ApplyReceipt
 
 __all__ = ["PRIVATE", "AbstractTarget", "Merged", "Terms"]
 

@@ -12,18 +12,18 @@ from typing import Any, TypeVar
 
 from numpy.typing import NDArray
 
-from gradquorum.arrivals import ArrivalReport, arrival_report
-from gradquorum.background import background
-from gradquorum.errors import ClosedError, InvalidArgumentError
-from gradquorum.receipts import ApplyReceipt
-from gradquorum.rounds.round import Round
-from gradquorum.rounds.waiters import Deadline, Handle, Ticket
-from gradquorum.specs import RoundSpec
+from gradquorum.core.errors import ClosedError, InvalidArgumentError
+from gradquorum.core.host.host import RoundHost
+from gradquorum.core.inputs.specs import RoundSpec
+from gradquorum.core.inputs.validation import CheckedGradient
+from gradquorum.core.rounds.arrivals import ArrivalReport, arrival_report
+from gradquorum.core.rounds.round import Round
+from gradquorum.core.rounds.waiters import Deadline, Handle, Ticket
+from gradquorum.core.system.background import background
+from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.background_take import BackgroundTake, Withdrawn
-from gradquorum.targets.host import RoundHost
+from gradquorum.targets.futures import LongWait, TakeFuture, log_waiting, outcome_of, settle, try_to_resolve
 from gradquorum.targets.interface import AbstractTarget, Merged, Terms
-from gradquorum.targets.waits import LongWait, TakeFuture, log_waiting, outcome_of, settle, try_to_resolve
-from gradquorum.validation import CheckedGradient
 
 __all__ = ["LocalTarget", "open_local"]
 

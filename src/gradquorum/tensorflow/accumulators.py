@@ -8,12 +8,12 @@ from typing import Any, NamedTuple
 import tensorflow as tf
 
 import gradquorum as gq
-from gradquorum.errors import InvalidArgumentError
-from gradquorum.targets import is_local
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.targets.factory import is_local
 from gradquorum.tensorflow.backend import AbstractBackend, tensorflow_errors
-from gradquorum.tensorflow.gated import GatedBackend
-from gradquorum.tensorflow.immediate import ImmediateBackend
-from gradquorum.tensorflow.native_dense import NativeDenseBackend
+from gradquorum.tensorflow.eager import ImmediateBackend
+from gradquorum.tensorflow.graph_dense import NativeDenseBackend
+from gradquorum.tensorflow.graph_sparse import GatedBackend
 from gradquorum.tensorflow.operations import OperationsBackend
 from gradquorum.tensorflow.session_wait import SessionWait
 

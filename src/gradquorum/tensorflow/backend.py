@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import tensorflow as tf
 
-from gradquorum import errors
-from gradquorum.dtypes import is_bfloat16
+from gradquorum.core import errors
+from gradquorum.core.dtypes import is_bfloat16
 
 __all__ = ["AbstractBackend", "GradientTensors", "as_index_tensor", "as_integer_tensor", "as_shape_tensor"]
 __all__ += ["as_step_tensor", "as_tensor", "as_value_tensor", "plain", "set_static_shapes", "tensorflow_errors"]

@@ -7,7 +7,7 @@ from typing import Any
 
 import tensorflow as tf
 
-from gradquorum.tensorflow.lifelines import mark
+from gradquorum.tensorflow.run_finalizers import mark
 
 __all__ = ["cancel_if", "check_running", "deliver"]
 

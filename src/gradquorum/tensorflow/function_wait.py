@@ -9,11 +9,11 @@ from typing import Any
 
 import tensorflow as tf
 
-from gradquorum.errors import CancelledError
+from gradquorum.core.errors import CancelledError
 from gradquorum.tensorflow.backend import as_tensor, plain
-from gradquorum.tensorflow.begun_takes import BegunTakes
 from gradquorum.tensorflow.delivery import cancel_if, deliver
 from gradquorum.tensorflow.operations import AbstractWait, as_list
+from gradquorum.tensorflow.pending_takes import BegunTakes
 
 __all__ = ["FunctionWait"]
 

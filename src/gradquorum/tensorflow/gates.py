@@ -8,7 +8,7 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from gradquorum.engine.interface import Block
+from gradquorum.core.engine.interface import Block
 
 __all__ = ["Gate", "Held", "Round"]
 

@@ -10,10 +10,10 @@ from typing import Any
 import numpy as np
 import tensorflow as tf
 
-from gradquorum.errors import CancelledError
-from gradquorum.tensorflow.begun_takes import BegunTakes
+from gradquorum.core.errors import CancelledError
 from gradquorum.tensorflow.delivery import cancel_if, check_running, deliver
 from gradquorum.tensorflow.operations import AbstractWait, as_list
+from gradquorum.tensorflow.pending_takes import BegunTakes
 
 __all__ = ["SessionWait"]
 

@@ -13,7 +13,7 @@ import numpy as np
 import tensorflow as tf
 from numpy.typing import NDArray
 
-from gradquorum.tensorflow.lifelines import lifeline
+from gradquorum.tensorflow.run_finalizers import lifeline
 
 __all__ = ["AbstractSessionObserver", "observe_sessions", "session_number"]
 

@@ -17,13 +17,13 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from gradquorum.engine import get_engine
-from gradquorum.errors import InvalidArgumentError
-from gradquorum.specs import Options, RoundSpec, SparseSpec
+from gradquorum.core.engine import get_engine
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.inputs.specs import Options, RoundSpec, SparseSpec
+from gradquorum.core.inputs.validation import check_row_shape, check_sparse
 from gradquorum.tensorflow.gates import Gate, Held, Round
-from gradquorum.tensorflow.lifelines import catch_up, lifeline
+from gradquorum.tensorflow.run_finalizers import catch_up, lifeline
 from gradquorum.tensorflow.sessions import AbstractSessionObserver, observe_sessions
-from gradquorum.validation import check_row_shape, check_sparse
 
 __all__ = ["TicketStore", "open_store"]
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from gradquorum.errors import InvalidArgumentError
+from gradquorum.core.errors import InvalidArgumentError
 
 __all__ = ["check_forms", "check_max_norm", "check_parameters", "form_of", "gradient_dtype"]
 

@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 import torch
 
-from gradquorum.errors import GradQuorumError, InvalidArgumentError, InvalidDTypeError
-from gradquorum.groups import GroupGradient
-from gradquorum.indexed_slices import IndexedSlices, SparseGradient
+from gradquorum.api.groups import GroupGradient
+from gradquorum.core.errors import GradQuorumError, InvalidArgumentError, InvalidDTypeError
+from gradquorum.core.values.gradients import IndexedSlices, SparseGradient
 from gradquorum.torch.arguments import gradient_dtype
 from gradquorum.torch.gradients import as_sparse_tensor, as_tensor, like_parameter, without_rows
 

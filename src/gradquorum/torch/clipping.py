@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from gradquorum.norms import Norm
+from gradquorum.core.values.norms import Norm
 
 __all__ = ["scale_down"]
 

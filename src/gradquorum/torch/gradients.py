@@ -11,19 +11,19 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from gradquorum.accumulator_base import ConditionalAccumulatorBase
-from gradquorum.accumulators import SparseConditionalAccumulator
-from gradquorum.arrays import MAX_INT64
-from gradquorum.dtypes import is_bfloat16
-from gradquorum.engine import coo_memory, coo_tensors
-from gradquorum.errors import InvalidArgumentError
-from gradquorum.groups import AccumulatorGroup
-from gradquorum.handle import AbstractAccumulator
-from gradquorum.receipts import ApplyReceipt
-from gradquorum.specs import DenseSpec, SparseSpec
-from gradquorum.targets import Merged
-from gradquorum.terms import check_flag, check_timeout
-from gradquorum.workers import offer
+from gradquorum.api.accumulator_base import ConditionalAccumulatorBase
+from gradquorum.api.accumulators import SparseConditionalAccumulator
+from gradquorum.api.base import AbstractAccumulator
+from gradquorum.api.groups import AccumulatorGroup
+from gradquorum.api.workers import offer
+from gradquorum.core.dtypes import is_bfloat16
+from gradquorum.core.engine import coo_memory, coo_tensors
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.inputs.arguments import check_flag, check_timeout
+from gradquorum.core.inputs.arrays import MAX_INT64
+from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
+from gradquorum.core.values.receipts import ApplyReceipt
+from gradquorum.targets.interface import Merged
 
 __all__ = ["apply_grad", "as_sparse_tensor", "as_tensor", "like_parameter", "take_grad", "without_rows"]
 

@@ -8,11 +8,11 @@ from typing import Any, Literal
 
 import torch
 
-from gradquorum.errors import InvalidArgumentError, InvalidDTypeError
-from gradquorum.groups import AccumulatorGroup, GroupGradient
-from gradquorum.specs import DenseSpec, SparseSpec
+from gradquorum.api.groups import AccumulatorGroup, GroupGradient
+from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
+from gradquorum.core.inputs.arguments import check_count
+from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.targets.local import LocalTarget
-from gradquorum.terms import check_count
 from gradquorum.torch.arguments import check_forms, check_max_norm, check_parameters, form_of
 from gradquorum.torch.clipping import scale_down
 from gradquorum.torch.gradients import as_sparse_tensor, as_tensor, like_parameter

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import torch
 
-from gradquorum.errors import InvalidArgumentError
-from gradquorum.specs import DenseSpec, Reduction, SparseSpec
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.inputs.specs import DenseSpec, Reduction, SparseSpec
 from gradquorum.torch.arguments import check_parameters, form_of
 
 __all__ = ["module_specs"]

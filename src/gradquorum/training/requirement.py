@@ -6,9 +6,9 @@ import re
 from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar
 
-from gradquorum.arrays import as_integer
-from gradquorum.errors import DeadlineExceededError, InvalidArgumentError, UnavailableError
-from gradquorum.handle import AbstractAccumulator
+from gradquorum.api.base import AbstractAccumulator
+from gradquorum.core.errors import DeadlineExceededError, InvalidArgumentError, UnavailableError
+from gradquorum.core.inputs.arrays import as_integer
 
 __all__ = ["Requirement", "check_membership", "check_requirement"]
 

@@ -8,19 +8,19 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Self
 
-from gradquorum.arrays import as_integer
-from gradquorum.clock import monotonic
-from gradquorum.errors import (
+from gradquorum.api.base import AbstractAccumulator
+from gradquorum.core.errors import (
     CancelledError,
     ClosedError,
     DeadlineExceededError,
     InvalidArgumentError,
     UnavailableError,
 )
-from gradquorum.handle import AbstractAccumulator
-from gradquorum.rounds.waiters import Deadline
-from gradquorum.targets.waits import LongWait
-from gradquorum.terms import check_count, check_timeout
+from gradquorum.core.inputs.arguments import check_count, check_timeout
+from gradquorum.core.inputs.arrays import as_integer
+from gradquorum.core.rounds.waiters import Deadline
+from gradquorum.core.system.clock import monotonic
+from gradquorum.targets.futures import LongWait
 from gradquorum.training.requirement import check_membership, check_requirement
 from gradquorum.training.updates import AbstractUpdate, make_update
 from gradquorum.training.worker import ReplicaWorker

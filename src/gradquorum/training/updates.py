@@ -14,12 +14,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from gradquorum.dtypes import as_dtype
-from gradquorum.errors import InvalidArgumentError
-from gradquorum.groups import AccumulatorGroup, GroupGradient
-from gradquorum.handle import AbstractAccumulator
-from gradquorum.indexed_slices import SparseGradient
-from gradquorum.specs import DenseSpec, SparseSpec
+from gradquorum.api.base import AbstractAccumulator
+from gradquorum.api.groups import AccumulatorGroup, GroupGradient
+from gradquorum.core.dtypes import as_dtype
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
+from gradquorum.core.values.gradients import SparseGradient
 
 __all__ = ["AbstractUpdate", "make_update"]
 

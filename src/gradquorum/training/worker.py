@@ -9,13 +9,13 @@ from collections.abc import Callable, Iterator
 from types import TracebackType
 from typing import Any, Self
 
-from gradquorum.errors import CancelledError, ClosedError, DeadlineExceededError
-from gradquorum.handle import AbstractAccumulator
-from gradquorum.receipts import ApplyReceipt, ApplyStatus
-from gradquorum.rounds.waiters import Deadline
-from gradquorum.targets.waits import LongWait
-from gradquorum.terms import check_timeout
-from gradquorum.workers import offer
+from gradquorum.api.base import AbstractAccumulator
+from gradquorum.api.workers import offer
+from gradquorum.core.errors import CancelledError, ClosedError, DeadlineExceededError
+from gradquorum.core.inputs.arguments import check_timeout
+from gradquorum.core.rounds.waiters import Deadline
+from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
+from gradquorum.targets.futures import LongWait
 
 __all__ = ["ReplicaWorker"]
 

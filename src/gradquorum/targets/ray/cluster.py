@@ -5,8 +5,8 @@ from __future__ import annotations
 import warnings
 from typing import Any
 
-from gradquorum.errors import GradQuorumError, UnavailableError
-from gradquorum.specs import RoundSpec
+from gradquorum.core.errors import GradQuorumError, UnavailableError
+from gradquorum.core.inputs.specs import RoundSpec
 
 __all__ = ["connection", "find_coordinator", "make_coordinator", "make_shards", "the_ray", "was_restarted"]
 
@@ -79,7 +79,7 @@ def make_coordinator(shared_name: str, spec: RoundSpec, target: Any) -> Any:
     All are detached, so that they do not die with the process that happened to come first; the coordinator ends
     itself and them when nobody is left.
     """
-    from gradquorum.targets.ray.coordinator import Coordinator
+    from gradquorum.targets.ray.coordinator.actor import Coordinator
 
     ray = the_ray()
     options = {"name": _PREFIX + shared_name, "namespace": _namespace(), "num_cpus": 0}

@@ -8,13 +8,13 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from gradquorum.engine.parts import DenseParts, SparseParts
-from gradquorum.errors import ClosedError, GradQuorumError, ResourceExhaustedError
-from gradquorum.specs import RoundSpec, SparseSpec
-from gradquorum.targets.ray.records import Entry, Failure, Key, Plan, Recorded, Rows, Void
-from gradquorum.targets.ray.splitting import dense_shard
-from gradquorum.targets.ray.wire import unpack_plans, unpack_rows
-from gradquorum.targets.reducers import make_reducers
+from gradquorum.core.engine.records import DenseParts, SparseParts
+from gradquorum.core.errors import ClosedError, GradQuorumError, ResourceExhaustedError
+from gradquorum.core.host.reducers import make_reducers
+from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
+from gradquorum.targets.ray.protocol.codec import unpack_plans, unpack_rows
+from gradquorum.targets.ray.protocol.messages import Entry, Failure, Key, Plan, Recorded, Rows, Void
+from gradquorum.targets.ray.protocol.sharding import dense_shard
 
 __all__ = ["Shard"]
 

@@ -1,0 +1,1 @@
+"""The documented classes and functions: they validate their input and pass it to a target."""

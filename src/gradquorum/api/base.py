@@ -1,0 +1,353 @@
+"""What accumulators and groups share: everything that does not depend on the members of the round."""
+
+from __future__ import annotations
+
+import logging
+import time
+import warnings
+import weakref
+from typing import Any, Self, TypeVar, cast
+
+from gradquorum.api.keeping import Keeping
+from gradquorum.api.taking import Taking
+from gradquorum.core.errors import (
+    CancelledError,
+    ClosedError,
+    DeadlineExceededError,
+    InvalidArgumentError,
+    StaleGradientWarning,
+    UnavailableError,
+    level_of_caller,
+)
+from gradquorum.core.inputs.arguments import (
+    check_count,
+    check_flag,
+    check_sequence,
+    check_timeout,
+    check_weight,
+    check_worker,
+)
+from gradquorum.core.inputs.arrays import MAX_INT64, as_integer
+from gradquorum.core.inputs.specs import REDUCTIONS, EngineName, Options, RoundSpec
+from gradquorum.core.inputs.validation import CheckedGradient
+from gradquorum.core.rounds.waiters import Deadline
+from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
+from gradquorum.targets.factory import open_target
+from gradquorum.targets.futures import LongWait
+from gradquorum.targets.interface import AbstractTarget, Terms
+
+__all__ = ["AbstractAccumulator", "make_options"]
+
+R = TypeVar("R")
+
+_LOOK_SECONDS = 0.01
+"""How often somebody who waits for workers looks who is there."""
+
+_logger = logging.getLogger("gradquorum")
+
+
+class AbstractAccumulator(Taking[R], Keeping):
+    """A handle on a round whose takes return an `R`.
+
+    Threads: all methods may be called from any number of threads. In a forked child they raise `ClosedError`. A handle
+    on a local round cannot be pickled; one on a server's round can, and attaches again where it is unpickled.
+    """
+
+    def __init__(self, spec: RoundSpec, shared_name: str | None, name: str, target: object) -> None:
+        for what, value in (("name", name), ("shared_name", shared_name)):
+            if not isinstance(value, str) and not (what == "shared_name" and value is None):
+                raise InvalidArgumentError(f"{what}: expected a string, got {value!r}")
+        if shared_name in REDUCTIONS:  # the third argument of a spec, but not of an accumulator
+            raise InvalidArgumentError(
+                f"shared_name: expected a name, got the reduction type {shared_name!r}; pass it as reduction_type=, "
+                "for a group in each spec"
+            )
+        self._spec = spec
+        self._name = name.rsplit("/", 1)[-1]
+        self._target: AbstractTarget = open_target(spec, shared_name, target)
+        self._warned_stale = False
+        self._newest_workers: weakref.WeakValueDictionary[int | str, Any] = weakref.WeakValueDictionary()
+        """What `worker` has returned last for each name."""
+        self._needs_worker = spec.options.needs_worker
+        self._weight_dtypes = [dtype for dtype in spec.weight_dtypes() if dtype is not None]
+
+    # What subclasses build on
+
+    def _apply(
+        self,
+        gradients: CheckedGradient,
+        local_step: int | None,
+        worker: int | str | None,
+        sequence: int | None,
+        weight: float,
+        copy: bool,
+        timeout: float | None,
+        *,
+        warn_stale: bool = True,
+    ) -> ApplyReceipt:
+        terms = self._check_terms(local_step, worker, sequence, weight, copy, timeout)
+        receipt = self._target.apply(gradients, terms)
+        if receipt.status is ApplyStatus.STALE and local_step == 0 and warn_stale:
+            self._warn_stale(receipt)
+        return receipt
+
+    def _apply_plain(
+        self,
+        indices: Any,
+        values: Any,
+        local_step: Any,
+        worker: Any,
+        sequence: Any,
+        weight: Any,
+        copy: bool,
+        timeout: Any,
+        warn_stale: bool = True,
+    ) -> ApplyReceipt | None:
+        """Do what checking and `_apply` do, faster; None, and nothing has happened, if that needs a closer look."""
+        if local_step is not None and (type(local_step) is not int or not -MAX_INT64 <= local_step <= MAX_INT64):
+            return None
+        try:
+            terms = self._check_terms(local_step, worker, sequence, weight, copy, timeout)
+            receipt = self._target.apply_plain(indices, values, terms)
+        except InvalidArgumentError:
+            return None  # the gradient is looked at before its terms
+        if local_step == 0 and warn_stale and receipt is not None and receipt.status is ApplyStatus.STALE:
+            self._warn_stale(receipt)
+        return receipt
+
+    def _check_terms(
+        self, local_step: int | None, worker: Any, sequence: Any, weight: Any, copy: bool, timeout: Any
+    ) -> Terms:
+        if worker is not None:
+            worker = check_worker(worker)
+        elif self._needs_worker:
+            raise InvalidArgumentError("worker: expected a name, as order='worker' or max_per_worker is set; got None")
+        if sequence is not None:
+            sequence = check_sequence(worker, sequence)
+        if type(weight) is not float or weight != 1.0:
+            weight = check_weight(weight, self._weight_dtypes)
+        if timeout is not None:
+            timeout = check_timeout(timeout)
+        if copy is not True:
+            copy = check_flag("copy", copy)
+        return Terms(local_step, worker, sequence, weight, not copy, timeout)
+
+    def _warn_stale(
+        self,
+        receipt: ApplyReceipt,
+        gradient: str = "a gradient with local_step=0",
+        advice: str = "If it was computed on the parameters of step 0, it has only come late. Otherwise give the step "
+        "of its parameters (published_step), or local_step=None for the current step.",
+    ) -> None:
+        if self._warned_stale:
+            return
+        self._warned_stale = True
+        warnings.warn(
+            f"{gradient} was dropped as stale: the round is at step {receipt.step}. {advice} This is said once for "
+            "each accumulator.",
+            StaleGradientWarning,
+            stacklevel=level_of_caller(),
+        )
+
+    # Public
+
+    @property
+    def name(self) -> str:
+        """The last component of the name that was given to the constructor."""
+        return self._name
+
+    @property
+    def engine(self) -> EngineName:
+        """The engine that does the arithmetic: ``"native"`` or ``"reference"``."""
+        return cast(EngineName, self._target.engine_name)
+
+    @property
+    def closed(self) -> bool:
+        """Whether this handle is closed."""
+        return self._target.closed
+
+    def num_accumulated(self, name: str | None = None) -> int:
+        """Return the number of gradients in the open round.
+
+        Args:
+            name: ignored; for TensorFlow compatibility.
+
+        Raises:
+            ClosedError: this handle is closed.
+        """
+        return self._target.num_accumulated()
+
+    @property
+    def global_step(self) -> int:
+        """The round's step. It is ahead of `published_step` while a taker updates the parameters."""
+        return self._target.global_step
+
+    def set_global_step(self, new_global_step: int, name: str | None = None) -> None:
+        """Set the round's step. Accumulated gradients stay, and nothing is published.
+
+        The step may be lowered, which logs a warning, as TensorFlow documents.
+
+        Args:
+            new_global_step: any int64.
+            name: ignored; for TensorFlow compatibility.
+
+        Raises:
+            InvalidArgumentError: `new_global_step` is not an int64. Nothing has changed.
+            ClosedError: this handle is closed.
+        """
+        step = as_integer("new_global_step", new_global_step)
+        before = self._target.set_global_step(step)
+        if step < before:
+            _logger.warning("%s: global_step was lowered from %d to %d", self._name, before, step)
+
+    @property
+    def published_step(self) -> int:
+        """The step of the parameters that workers can read now, to be passed as `local_step`. 0 at first."""
+        return self._target.published_step
+
+    def publish(self, step: int | None = None) -> int:
+        """Announce that the parameters of a step can be read, wake those waiting for them, and return the step.
+
+        Args:
+            step: None for the current one.
+
+        Raises:
+            InvalidArgumentError: `step` is not an int64. Nothing has changed.
+            ClosedError: this handle is closed.
+        """
+        return self._target.publish(None if step is None else as_integer("step", step))
+
+    def wait_published(self, step: int, *, timeout: float | None = None) -> int:
+        """Wait until the published step is at least `step`, and return the published step.
+
+        Args:
+            step: the step to wait for.
+            timeout: seconds, 0 or more; None for no limit.
+
+        Raises:
+            DeadlineExceededError: the step was not published in time.
+            CancelledError: this handle was closed during the wait.
+            ClosedError: this handle is closed.
+        """
+        return self._target.wait_published(as_integer("step", step), check_timeout(timeout))
+
+    @property
+    def num_workers(self) -> int:
+        """The number of named workers that have joined and not left."""
+        return self._target.num_workers
+
+    def wait_for_workers(self, num_workers: int, *, timeout: float | None = None) -> int:
+        """Wait until there are that many named workers, and return how many there are.
+
+        Call it before the first take if workers that start slowly could otherwise miss the whole training.
+
+        Args:
+            num_workers: 1 or more.
+            timeout: seconds, 0 or more; None for no limit. After 60 seconds, and then every 10 minutes, it logs how
+                many there are.
+
+        Raises:
+            DeadlineExceededError: they did not join in time.
+            CancelledError: this handle was closed during the wait.
+            ClosedError: this handle is closed.
+        """
+        need, deadline, wait = check_count("num_workers", num_workers), Deadline(check_timeout(timeout)), LongWait()
+        self._target.num_accumulated()  # raises if this is closed
+        while True:
+            try:
+                self._target.num_accumulated()
+                have = self._target.num_workers
+            except ClosedError:
+                raise CancelledError("wait_for_workers: the accumulator was closed") from None
+            if have >= need:
+                return have
+            words = f"have {have}, need {need}; those that have failed or left do not count"
+            if deadline.passed:
+                raise DeadlineExceededError(f"wait_for_workers: {words} (after {timeout} s)", have=have, need=need)
+            if wait.is_due():
+                _logger.warning("wait_for_workers has waited %.0f s: %s", wait.seconds, words)
+            time.sleep(deadline.left(_LOOK_SECONDS))
+
+    @property
+    def num_undelivered(self) -> int:
+        """The number of rounds whose take was interrupted. The next takes get them, one each."""
+        return self._target.num_undelivered
+
+    @property
+    def num_deferred(self) -> int:
+        """The number of late gradients that wait for the next round, with ``staleness=Defer()``."""
+        return self._target.num_deferred
+
+    def last_sequence(self, worker: int | str) -> int:
+        """Return the highest sequence number of a worker that has been judged, or -1 if there is none.
+
+        A restarted worker continues with the number after it.
+
+        Raises:
+            InvalidDTypeError: `worker` is neither an int nor a str.
+            ClosedError: this handle is closed.
+        """
+        return self._target.last_sequence(check_worker(worker))
+
+    def discard(self) -> int:
+        """Drop the gradients of the open round and those deferred to the next; return how many there were.
+
+        The step and the workers' sequence numbers stay.
+
+        Raises:
+            ClosedError: this handle is closed.
+        """
+        return self._target.discard()
+
+    def close(self, for_all: bool = False) -> int:
+        """Close this handle: its waiting calls end with `CancelledError`, and later calls with `ClosedError`.
+
+        The round closes with its last handle. Closing a closed handle does nothing.
+
+        Args:
+            for_all: close all handles of the round.
+
+        Returns:
+            The number of accepted gradients discarded because no take had delivered them; 0 while other handles keep
+            the round open.
+        """
+        return self._target.close(check_flag("for_all", for_all))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    @classmethod
+    def _attached(cls, spec: RoundSpec, shared_name: str | None, name: str, target: object) -> Self:
+        """Return a handle made from a spec that has been checked."""
+        self = cls.__new__(cls)
+        AbstractAccumulator.__init__(self, spec, shared_name, name, target)
+        return self
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        address = self._target.address
+        if address is None:
+            raise TypeError(
+                f"a local {type(self).__name__} lives in its process and cannot be pickled; to share it with other "
+                "processes, make it with target=, the address of a gradquorum.Server"
+            )
+        from gradquorum.api.connect import reattach, spawning_key
+
+        key = spawning_key(address) if isinstance(address, str) else None
+        return reattach, (type(self), self._spec, self._target.shared_name, self._name, address, key)
+
+    def __repr__(self) -> str:
+        try:
+            state = f"step {self.global_step}, {self.num_accumulated()} accumulated"
+        except ClosedError:
+            state = "closed" if self.closed else "of another process"
+        except UnavailableError:
+            state = "its server is gone"
+        return f"<{self._name} {self._spec.summary()}: {state}>"
+
+
+def make_options(arguments: dict[str, Any]) -> Options:
+    """Return the checked options among a constructor's arguments."""
+    return Options(**{name: arguments[name] for name in Options._fields})

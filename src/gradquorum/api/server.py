@@ -1,0 +1,204 @@
+"""The server, for several processes on one machine."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from collections.abc import Mapping
+from typing import Any, Literal, NoReturn, Self, TypedDict, Unpack, overload
+
+from gradquorum.api.accumulators import ConditionalAccumulator, SparseConditionalAccumulator
+from gradquorum.api.groups import AccumulatorGroup
+from gradquorum.core.errors import GradQuorumError, InvalidArgumentError
+from gradquorum.core.inputs.arguments import check_count
+from gradquorum.core.inputs.specs import AbstractSpec, EngineName, Reduction, RoundSpec
+from gradquorum.core.inputs.staleness import Staleness
+from gradquorum.targets.interface import AbstractTarget
+from gradquorum.targets.process.server.service import Service
+
+__all__ = ["Server"]
+
+
+class GroupOptions(TypedDict, total=False):
+    """What `Server.group` passes on to the class, for type checkers."""
+
+    name: str
+    order: Literal["arrival", "worker"]
+    compact: bool
+    accumulate_dtype: Any
+    on_nonfinite: Literal["keep", "skip", "raise"]
+    expected_workers: int | None
+    max_per_worker: int | None
+    max_bytes: int | None
+    on_full: Literal["raise", "block"]
+    staleness: Staleness
+    num_threads: int | None
+    engine: EngineName | None
+
+
+class AccumulatorOptions(GroupOptions, total=False):
+    """The same for `Server.accumulator`."""
+
+    reduction_type: Reduction
+
+
+class Server:
+    """Hosts accumulators and groups for other processes on this machine, which use `target=address, shared_name=...`.
+
+    It serves from threads of this process until `close()`, the end of the ``with`` block or of the process. The rounds
+    live here, so a client that dies loses only what it had not committed. A round closes with its last handle, unless
+    that handle's process died: then it stays, with its step and sequence numbers, until somebody attaches again and
+    closes it, or the server is closed.
+
+    Args:
+        address: path of the Unix socket. Its folder is created with mode 0700 if necessary, and what a dead server left
+            there is replaced. None creates a socket in a new directory.
+        authkey: the key that clients must know, as bytes. None creates one and keeps it beside the socket in a file
+            with mode 0600, where all processes of this user find it.
+        max_bytes: memory budget for shared memory and all rounds together; None for no limit. What does not fit is
+            refused with `ResourceExhaustedError`, or waits if the accumulator has ``on_full="block"``. What this
+            process applies through `accumulator` and `group` counts, but is never refused for that.
+        checkpoint: folder in which to keep rounds, created if necessary; None keeps none. Rounds with a `shared_name`
+            then outlive their handles and the server: the next server with this folder continues them, and
+            ``close(for_all=True)`` ends them. Needs the extra ``checkpoint``.
+        checkpoint_every: seconds after which a changed round is saved, in addition to before and after each take. 0
+            saves each change before the client gets its answer. ``docs/processes.md`` says what that promises.
+
+    Raises:
+        InvalidArgumentError: a living server already uses the address or the folder, the folder of the address cannot
+            be created, or an argument is invalid.
+        GradQuorumError: this is not Linux, or safetensors is not installed.
+
+    Threads:
+        All methods may be called from any thread. Each connection has one thread; idle ones cost nothing.
+
+    Example:
+        >>> import gradquorum as gq
+        >>> with gq.Server() as server:
+        ...     acc = gq.SparseConditionalAccumulator("float32", (5, 1), "emb", target=server.address)
+        ...     _ = acc.apply_grad([3], [[1.0]])
+        ...     print(gq.attach("emb", server.address).take_grad(1).indices)
+        [3]
+    """
+
+    def __init__(
+        self,
+        address: str | os.PathLike[str] | None = None,
+        *,
+        authkey: bytes | None = None,
+        max_bytes: int | None = None,
+        checkpoint: str | os.PathLike[str] | None = None,
+        checkpoint_every: float = 30.0,
+    ) -> None:
+        if sys.platform != "linux":
+            raise GradQuorumError(f"several processes need Linux, and this is {sys.platform}; use the local target")
+        if max_bytes is not None:
+            max_bytes = check_count("max_bytes", max_bytes, or_none=True)
+        if checkpoint is not None and not (isinstance(checkpoint, (str, os.PathLike)) and os.fspath(checkpoint)):
+            raise InvalidArgumentError(f"checkpoint: expected the path of a folder, or None; got {checkpoint!r}")
+        if type(checkpoint_every) not in (int, float) or not 0 <= checkpoint_every <= threading.TIMEOUT_MAX:
+            raise InvalidArgumentError(f"checkpoint_every: expected seconds, 0 or more; got {checkpoint_every!r}")
+        self._service = Service(address, authkey, max_bytes, checkpoint, checkpoint_every)
+
+    @property
+    def address(self) -> str:
+        """The absolute path of the socket, which clients pass as `target`."""
+        return self._service.address
+
+    @overload
+    def accumulator(
+        self,
+        dtype: Any,
+        shape: Any = None,
+        shared_name: str | None = None,
+        *,
+        dense: Literal[False] = ...,
+        **options: Unpack[AccumulatorOptions],
+    ) -> SparseConditionalAccumulator: ...
+    @overload
+    def accumulator(
+        self,
+        dtype: Any,
+        shape: Any = None,
+        shared_name: str | None = None,
+        *,
+        dense: Literal[True],
+        **options: Unpack[AccumulatorOptions],
+    ) -> ConditionalAccumulator: ...
+    @overload
+    def accumulator(
+        self,
+        dtype: Any,
+        shape: Any = None,
+        shared_name: str | None = None,
+        *,
+        dense: bool,
+        **options: Unpack[AccumulatorOptions],
+    ) -> SparseConditionalAccumulator | ConditionalAccumulator: ...
+    def accumulator(
+        self,
+        dtype: Any,
+        shape: Any = None,
+        shared_name: str | None = None,
+        *,
+        dense: bool = False,
+        **options: Unpack[AccumulatorOptions],
+    ) -> SparseConditionalAccumulator | ConditionalAccumulator:
+        """Return an accumulator on a round of this server, for this process. Its calls do not use the socket.
+
+        It can be pickled, and attaches over the socket where it is unpickled.
+
+        Args:
+            dtype: as for the class, like all arguments below.
+            shape: shape of the table, or of the whole gradient.
+            shared_name: None creates a unique name.
+            dense: return a `ConditionalAccumulator`.
+            options: options of the class.
+
+        Returns:
+            A `SparseConditionalAccumulator`, or with `dense` a `ConditionalAccumulator`.
+
+        Raises:
+            InvalidArgumentError: the class refuses an argument, or the round with that name has another spec.
+            ClosedError: the server is closed.
+        """
+        kind = ConditionalAccumulator if dense else SparseConditionalAccumulator
+        return kind(dtype, shape, shared_name, target=self, **options)
+
+    def group(
+        self, members: Mapping[str, AbstractSpec], shared_name: str | None = None, **options: Unpack[GroupOptions]
+    ) -> AccumulatorGroup:
+        """Return a group on a round of this server, as `accumulator` does. Arguments are those of the class."""
+        return AccumulatorGroup(members, shared_name, target=self, **options)
+
+    def close(self) -> int:
+        """Close all rounds and connections, and remove the socket. Closing twice does nothing.
+
+        Waiting takes, in this and other processes, end with `CancelledError`, and later calls with `ClosedError`.
+        Rounds kept in a checkpoint folder are saved.
+
+        Returns:
+            The number of accepted gradients of other rounds discarded because no take had delivered them.
+
+        Raises:
+            GradQuorumError: a round could not be saved, and its file is unchanged. Everything is closed nevertheless.
+        """
+        return self._service.close()
+
+    def _open(self, spec: RoundSpec | None, shared_name: str) -> AbstractTarget:
+        """Return a handle of this process."""
+        return self._service.open(spec, shared_name)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("a server lives in its process and cannot be pickled or copied; send its address")
+
+    def __repr__(self) -> str:
+        state = "closed" if self._service.closing else f"{len(self._service.rounds.all())} rounds"
+        return f"<Server at {self.address}: {state}>"

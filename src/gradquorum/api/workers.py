@@ -1,0 +1,241 @@
+"""What `worker(name)` returns: a handle with the worker's name, its next sequence number and its step."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, NoReturn, Self
+
+from gradquorum.api.base import AbstractAccumulator
+from gradquorum.core.errors import ClosedError, InvalidArgumentError
+from gradquorum.core.inputs.arguments import check_worker
+from gradquorum.core.inputs.slices import check_slices
+from gradquorum.core.inputs.validation import CheckedGradient, check_dense, check_sparse
+from gradquorum.core.rounds.dedup import WINDOW
+from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
+
+if TYPE_CHECKING:
+    from gradquorum.api.accumulators import ConditionalAccumulator, SparseConditionalAccumulator
+    from gradquorum.api.groups import AccumulatorGroup
+
+__all__ = ["AbstractWorker", "DenseWorker", "GroupWorker", "SparseWorker", "offer"]
+
+_logger = logging.getLogger("gradquorum")
+
+
+class AbstractWorker:
+    """A worker of an accumulator or group. It numbers its gradients, so that a retry never counts twice.
+
+    Use a handle from one thread at a time, and only one per name: a newer one continues the numbering, so gradients
+    offered through the older one may be dropped as duplicates. After an exception, offer the same gradient again: the
+    next one offered has its number. A ``with`` block ends with `leave`.
+
+    A handle cannot be pickled or copied: call `worker(name)` in the process that is the worker, which is then known to
+    have left when it ends.
+    """
+
+    def __init__(self, accumulator: AbstractAccumulator[Any], name: int | str) -> None:
+        self._accumulator = accumulator
+        self._name = name = check_worker(name)
+        if accumulator._target.join(name):
+            _logger.warning(
+                "worker %r is live over another connection, too, which may be that of another process. If that is not "
+                "about to end, give each a name of its own: gradients of both may be dropped as duplicates",
+                name,
+            )
+        self._live = True
+        self._step = accumulator.published_step
+        self._has_begun = False
+        self._sequence = accumulator.last_sequence(name) + 1
+        accumulator._newest_workers[name] = self
+
+    @property
+    def name(self) -> int | str:
+        """The worker's name."""
+        return self._name
+
+    @property
+    def step(self) -> int:
+        """The step of the parameters that this worker computes on, as returned by the last `begin`."""
+        return self._step
+
+    @property
+    def sequence(self) -> int:
+        """The sequence number of the next gradient."""
+        return self._sequence
+
+    def begin(self) -> int:
+        """Remember the published step, to apply the next gradients with it, and return it.
+
+        Raises:
+            ClosedError: this worker has left. (If its accumulator is closed, the next apply says so.)
+        """
+        self._check_live()
+        self._step = self._accumulator.published_step
+        self._has_begun = True
+        return self._step
+
+    def leave(self) -> None:
+        """Leave the round. A take that cannot be satisfied without this worker ends. Leaving twice does nothing.
+
+        If the same accumulator object has since given out another handle of this name, which is still in use, only this
+        handle ends: a worker that was replaced does not take its successor along.
+        """
+        if self._live:
+            newest = self._accumulator._newest_workers.get(self._name, self)
+            if newest is self or not newest._live:
+                self._accumulator._target.leave(self._name)
+            self._live = False  # last: what Ctrl-C has cut off is finished by the next one
+
+    def _check_live(self) -> None:
+        if not self._live:
+            raise ClosedError(f"worker {self._name!r} has left; ask for a new handle with worker({self._name!r})")
+
+    def _offer(self, gradients: CheckedGradient, weight: float, copy: bool, timeout: float | None) -> ApplyReceipt:
+        """Apply with the next number."""
+        self._check_live()
+        terms = self._name, self._sequence, weight, copy, timeout
+        try:
+            return self._accumulator._apply(gradients, self._step, *terms, warn_stale=False)
+        except InvalidArgumentError:
+            if self._accumulator.last_sequence(self._name) <= self._sequence + WINDOW:
+                raise
+        self._catch_up()
+        return self._offer(gradients, weight, copy, timeout)
+
+    def _catch_up(self) -> None:
+        """Go on behind the numbers of a later state, if one was loaded since."""
+        self._sequence = max(self._sequence, self._accumulator.last_sequence(self._name) + 1)
+
+    def _judged(self, receipt: ApplyReceipt) -> ApplyReceipt:
+        """Use up the number, which a failed call does not; warn if gradients are dropped for want of a `begin`."""
+        self._sequence += 1
+        if receipt:
+            return receipt
+        if receipt.status is ApplyStatus.DUPLICATE:
+            self._catch_up()
+        if not self._has_begun and receipt.status is ApplyStatus.STALE:
+            self._accumulator._warn_stale(
+                receipt,
+                f"a gradient of worker {self._name!r}, which has never called begin(),",
+                "Call begin() each time before you read the parameters.",
+            )
+        return receipt
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.leave()
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(
+            f"the handle of worker {self._name!r} belongs to whoever made it and cannot be pickled or copied; send the "
+            f"accumulator, and call its worker({self._name!r}) there"
+        )
+
+    def __repr__(self) -> str:
+        state = f"step {self._step}, sequence {self._sequence}" if self._live else "left"
+        return f"<{type(self).__name__} {self._name!r}: {state}>"
+
+
+class SparseWorker(AbstractWorker):
+    """A worker of a `SparseConditionalAccumulator`."""
+
+    _offered_by = "apply_indexed_slices_grad"
+
+    def __init__(self, accumulator: SparseConditionalAccumulator, name: int | str) -> None:
+        super().__init__(accumulator, name)
+        self._member = accumulator._member
+
+    def apply_grad(
+        self,
+        grad_indices: Any,
+        grad_values: Any,
+        grad_shape: Any = None,
+        *,
+        weight: float = 1.0,
+        copy: bool = True,
+        timeout: float | None = None,
+    ) -> ApplyReceipt:
+        """Offer a gradient computed on the parameters of `step`.
+
+        Arguments, result and errors are those of `SparseConditionalAccumulator.apply_grad`.
+        """
+        self._check_live()
+        receipt = None
+        if grad_shape is None:
+            receipt = self._accumulator._apply_plain(
+                grad_indices,
+                grad_values,
+                self._step,
+                self._name,
+                self._sequence,
+                weight,
+                copy,
+                timeout,
+                warn_stale=False,
+            )
+        if receipt is None:
+            gradient, _ = check_sparse(self._member, "", grad_indices, grad_values, grad_shape)
+            receipt = self._offer((gradient,), weight, copy, timeout)
+        return self._judged(receipt)
+
+    def apply_indexed_slices_grad(
+        self, grad: Any, *, weight: float = 1.0, copy: bool = True, timeout: float | None = None
+    ) -> ApplyReceipt:
+        """Offer a gradient, whole or in parts, computed on the parameters of `step`."""
+        gradient, _ = check_slices(self._member, "", grad, 0)
+        return self._judged(self._offer((gradient,), weight, copy, timeout))
+
+
+class DenseWorker(AbstractWorker):
+    """A worker of a `ConditionalAccumulator`."""
+
+    _offered_by = "apply_grad"
+
+    def __init__(self, accumulator: ConditionalAccumulator, name: int | str) -> None:
+        super().__init__(accumulator, name)
+        self._member = accumulator._member
+
+    def apply_grad(
+        self, grad: Any, *, weight: float = 1.0, copy: bool = True, timeout: float | None = None
+    ) -> ApplyReceipt:
+        """Offer a gradient computed on the parameters of `step`."""
+        return self._judged(self._offer((check_dense(self._member, "", grad),), weight, copy, timeout))
+
+
+class GroupWorker(AbstractWorker):
+    """A worker of an `AccumulatorGroup`."""
+
+    _offered_by = "apply"
+
+    def __init__(self, group: AccumulatorGroup, name: int | str) -> None:
+        super().__init__(group, name)
+        self._group = group
+
+    def apply(
+        self, gradients: Mapping[str, Any], *, weight: float = 1.0, copy: bool = True, timeout: float | None = None
+    ) -> ApplyReceipt:
+        """Offer a gradient with a part for each member, computed on the parameters of `step`."""
+        return self._judged(self._offer(self._group._check(gradients), weight, copy, timeout))
+
+
+def offer(accumulator: Any, gradient: Any, options: Mapping[str, Any]) -> ApplyReceipt:
+    """Offer a gradient, given whole, to an accumulator, a group, or a worker of one or of a `SyncReplicas`.
+
+    Raises:
+        InvalidArgumentError: it is none of these, or as for its own method. Nothing has changed.
+    """
+    method = getattr(accumulator, "_offered_by", None)
+    if method is None:
+        raise InvalidArgumentError(
+            f"accumulator: expected an accumulator, a group or a worker of one, got {type(accumulator).__name__}"
+        )
+    if method != "apply" and isinstance(gradient, Mapping):
+        raise InvalidArgumentError(
+            f"accumulator: expected a group, or a worker of one, for a mapping, got {type(accumulator).__name__}; "
+            "give the gradient itself"
+        )
+    receipt: ApplyReceipt = getattr(accumulator, method)(gradient, **options)
+    return receipt

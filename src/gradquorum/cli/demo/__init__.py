@@ -1,0 +1,1 @@
+"""`gradquorum demo`: word vectors trained on real text."""

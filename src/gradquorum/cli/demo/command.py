@@ -1,0 +1,199 @@
+"""`gradquorum demo`: word vectors from real text, trained by several threads or processes through one group."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from pathlib import Path
+from typing import cast
+
+import click
+from click.core import ParameterSource
+
+from gradquorum.cli.demo.corpus import MAX_BYTES, Corpus, TextError, python_documentation, read_text
+from gradquorum.cli.demo.report import Report
+from gradquorum.cli.demo.study_command import STUDY_STRAGGLER, check_study, make_study
+from gradquorum.cli.demo.training import Engine, Examples, Progress, Settings, Training
+from gradquorum.cli.launch import Place, chosen_number, chosen_place, described, worker_options
+from gradquorum.core.engine import available_engines, engine_name
+
+WORDS_TO_READ = 400_000  # over all epochs, when --epochs is not given: the Python documentation seven times
+MAX_EPOCHS = 50  # when --epochs is not given
+PROBES = ("float", "bytes", "exception", "yield", "import", "list")
+NUM_NEIGHBOURS = 6
+
+
+@click.command()
+@worker_options
+@click.option(
+    "--required",
+    type=click.IntRange(1),
+    show_default="workers - 1",
+    help="Quorum: number of gradients that a step waits for.",
+)
+@click.option(
+    "--straggler",
+    type=click.IntRange(0, 60_000),
+    default=50,
+    show_default=True,
+    metavar="MS",
+    help="How long the last worker sleeps before each gradient; 0 for not at all.",
+)
+@click.option("--dim", type=click.IntRange(1, 1024), default=64, show_default=True, help="Size of the word vectors.")
+@click.option(
+    "--epochs",
+    type=click.IntRange(1, 10_000),
+    show_default="400,000 words' worth",
+    help="Number of passes over the text.",
+)
+@click.option("--seed", type=click.IntRange(0), default=0, show_default=True, help="Seed for all random numbers.")
+@click.option(
+    "--text",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    show_default="Python's documentation",
+    help=f"UTF-8 text to learn from; at most its first {MAX_BYTES >> 20} MiB are read.",
+)
+@click.option(
+    "--engine",
+    type=click.Choice(["native", "reference"]),
+    show_default="the best there is",
+    help="Engine that sorts and adds the gradients.",
+)
+@click.option(
+    "--compare",
+    type=click.IntRange(0, 600),
+    default=5,
+    show_default=True,
+    metavar="SECONDS",
+    help="Training time for each side of the comparison at the end; 0 for no comparison.",
+)
+@click.option(
+    "--study",
+    type=click.Path(path_type=Path, file_okay=False),
+    is_flag=False,
+    flag_value=Path("study"),
+    metavar="[DIR]",
+    help="Instead, compare three regimes with and without stragglers (one gradient in ten takes --straggler MS longer, "
+    f"by default {STUDY_STRAGGLER}), each for --compare SECONDS; write study.json and plots to DIR (study).",
+)
+@click.option(
+    "--seeds", type=click.IntRange(1, 100), default=3, show_default=True, help="Seeds for --study, starting at --seed."
+)
+def demo(
+    *,
+    workers: int | None,
+    processes: int | None,
+    on_ray: bool,
+    required: int | None,
+    straggler: int,
+    dim: int,
+    epochs: int | None,
+    seed: int,
+    text: Path | None,
+    engine: Engine | None,
+    compare: int,
+    study: Path | None,
+    seeds: int,
+) -> None:
+    """Train word vectors on real text with several workers and a quorum.
+
+    Each worker computes gradients for its part of the text. When enough have arrived, a chief takes their mean, updates
+    the vectors, and publishes the next step. Gradients that come too late are dropped as stale.
+    """
+    start = time.perf_counter()
+    if study is not None and on_ray:
+        raise click.BadParameter("a study compares regimes of threads: leave it out", param_hint="'--ray'")
+    if study is not None and processes is not None:
+        raise click.BadParameter(
+            "a study compares regimes of threads: give --workers instead", param_hint="'--processes'"
+        )
+    if study is None and click.get_current_context().get_parameter_source("seeds") is not ParameterSource.DEFAULT:
+        raise click.BadParameter("only a study has several: give --study too, or --seed", param_hint="'--seeds'")
+    num_workers = chosen_number(workers, processes, on_ray)
+    if required is not None and required > num_workers:
+        option = "--workers" if processes is None else "--processes"
+        raise click.BadParameter(f"{required} is more than {option} {num_workers}", param_hint="'--required'")
+    if engine is not None and engine not in available_engines():
+        raise click.BadParameter(f"{engine} is not in this installation", param_hint="'--engine'")
+    try:
+        corpus = Corpus.from_text(python_documentation() if text is None else read_text(text))
+    except TextError as error:
+        raise click.BadParameter(str(error), param_hint="'--text'") from None
+    examples = Examples.from_corpus(corpus, seed)
+    settings = Settings(
+        workers=num_workers,
+        required=required or max(num_workers - 1, 1),
+        straggler=straggler / 1000,
+        dim=dim,
+        seed=seed,
+        engine=engine or cast("Engine", engine_name),  # by name: which one it is, we say ourselves
+    )
+    report = Report()
+    what_is_read = (
+        f"{len(corpus.ids):,} words of {_name(text)}, {len(corpus.words):,} different; "
+        f"{len(examples.pairs):,} pairs of neighbours"
+    )
+    if study is not None:
+        studied = check_study(settings, study, seeds, compare)
+        report.line(what_is_read)
+        make_study(examples, studied, study, report)
+        report.line(f"gradquorum demo --study: succeeded in {time.perf_counter() - start:.0f} s")
+        return
+    report.line(what_is_read)
+    with chosen_place(processes, on_ray) as place:
+        _train(examples, settings, place, epochs or _default_epochs(corpus), report)
+        if compare and num_workers > 1:
+            _compare_quorums(examples, settings, place, compare, report)
+    report.line(f"gradquorum demo: succeeded in {time.perf_counter() - start:.0f} s")
+
+
+def _train(examples: Examples, settings: Settings, place: Place, epochs: int, report: Report) -> None:
+    """Train, showing progress, and print what the vectors have learned."""
+    quorum = f"quorum {settings.required}; epochs {epochs}"
+    report.line(f"{described(settings.workers, place)}{_sleeping(settings)}; {quorum}; {settings.engine} engine")
+    training = Training(examples, settings, place)
+    num_pairs = epochs * len(examples.pairs)
+    with report.training(training, num_pairs) as on_step:
+        training.run(num_pairs=num_pairs, on_step=on_step)
+    words = examples.corpus.words
+    nearest = {
+        probe: [words[i] for i in training.vectors.nearest(words.index(probe), NUM_NEIGHBOURS)]
+        for probe in _probes(words)
+    }
+    report.nearest(nearest)
+
+
+def _compare_quorums(examples: Examples, settings: Settings, place: Place, seconds: int, report: Report) -> None:
+    """Train from the start for the same time with all workers required, and with fewer; print both."""
+    fewer = min(settings.required, settings.workers - 1)
+    rows: list[tuple[str, Progress, float]] = []
+    for required in (settings.workers, fewer):
+        training = Training(examples, replace(settings, required=required), place)
+        progress = training.run(seconds=seconds)
+        rows.append((f"{required} of {settings.workers}", progress, training.held_out_loss()))
+    title = f"after {seconds} s from the start, {described(settings.workers, place)}{_sleeping(settings)}:"
+    report.comparison(title, rows)
+
+
+def _default_epochs(corpus: Corpus) -> int:
+    return min(max(WORDS_TO_READ // len(corpus.ids), 1), MAX_EPOCHS)
+
+
+def _probes(words: list[str]) -> list[str]:
+    """Return words to show the neighbours of: ours, or, in a text about other things, frequent long ones."""
+    if set(PROBES) <= set(words):
+        return list(PROBES)
+    return sorted(words[:200], key=len, reverse=True)[: len(PROBES)]
+
+
+def _name(text: Path | None) -> str:
+    if text is None:
+        return "the Python documentation"
+    name = click.format_filename(text)
+    return f"the first {MAX_BYTES >> 20} MiB of {name}" if text.stat().st_size > MAX_BYTES else name
+
+
+def _sleeping(settings: Settings) -> str:
+    milliseconds = round(settings.straggler * 1000)
+    return f", one of which sleeps {milliseconds} ms before each gradient" if milliseconds else ""

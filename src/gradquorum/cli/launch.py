@@ -1,0 +1,139 @@
+"""The workers of a command: threads, processes or tasks of Ray. They begin together, and end with their accumulator."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Executor, Future, ProcessPoolExecutor, ThreadPoolExecutor
+from multiprocessing import get_context
+from threading import Timer
+from typing import Any, Literal
+
+import click
+
+import gradquorum as gq
+from gradquorum.api.base import AbstractAccumulator
+from gradquorum.targets.ray.local_cluster import local_cluster
+
+__all__ = ["Place", "at_work", "chosen_number", "chosen_place", "described", "worker_options"]
+
+Place = gq.Server | Literal["ray"] | None
+"""Where workers and gradients are: with a server, on a Ray cluster of this machine, or in this process."""
+
+_OPTIONS = [
+    click.option("--workers", type=click.IntRange(1, 64), show_default="4", help="Number of worker threads."),
+    click.option(
+        "--processes", type=click.IntRange(1, 64), metavar="N", help="Use N worker processes instead of threads."
+    ),
+    click.option("--ray", "on_ray", is_flag=True, help="Run the workers as tasks of a Ray cluster on this machine."),
+]
+
+
+def worker_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Give a command the options `workers`, `processes` and `on_ray`."""
+    for option in reversed(_OPTIONS):
+        command = option(command)
+    return command
+
+
+def chosen_number(workers: int | None, processes: int | None, on_ray: bool) -> int:
+    """Return how many workers the options ask for.
+
+    Raises:
+        click.BadParameter: they contradict each other, or Ray is not installed.
+    """
+    if workers is not None and processes is not None:
+        raise click.BadParameter(
+            "the workers are threads or processes: give one of the two", param_hint="'--processes'"
+        )
+    if on_ray and processes is not None:
+        raise click.BadParameter("it goes with --workers, not with --processes", param_hint="'--ray'")
+    if on_ray and importlib.util.find_spec("ray") is None:
+        raise click.BadParameter("it needs Ray: pip install ray", param_hint="'--ray'")
+    return processes or workers or 4
+
+
+@contextlib.contextmanager
+def chosen_place(processes: int | None, on_ray: bool) -> Iterator[Place]:
+    """Have the place that the options ask for."""
+    if on_ray:
+        with local_cluster():
+            yield "ray"
+    elif processes is not None:
+        with gq.Server() as server:
+            yield server
+    else:
+        yield None
+
+
+def described(number: int, place: Place) -> str:
+    """Return the words for so many workers at a place."""
+    if place is None:
+        return f"{number} workers"
+    return f"{number} {'tasks on Ray' if place == 'ray' else 'worker processes'}"
+
+
+@contextlib.contextmanager
+def at_work(
+    workers: Sequence[Callable[[], Any]], place: Place, accumulator: AbstractAccumulator[Any], seconds: float | None
+) -> Iterator[list[Future[Any]]]:
+    """Call workers where they belong, and yield their futures when all have begun; at the end of the block, end them.
+
+    A worker begins by `accumulator.worker(name)`, and returns when the accumulator is closed. That happens at the end
+    of the block, after so many seconds, and as soon as a worker fails or dies.
+
+    Raises:
+        Exception: whatever a worker failed with. All threads and processes have ended by then.
+    """
+
+    def close() -> None:
+        accumulator.close(for_all=True)
+
+    def close_if_failed(future: Future[Any]) -> None:
+        if future.exception():
+            close()
+
+    timer = Timer(seconds or 0.0, close)
+    with _executor(len(workers), place) as executor:
+        try:
+            futures = [executor.submit(worker) for worker in workers]
+            for future in futures:
+                future.add_done_callback(close_if_failed)
+            with contextlib.suppress(gq.CancelledError, gq.ClosedError):
+                accumulator.wait_for_workers(len(workers))
+            # The pool's watching thread lists the processes when it is woken, perhaps before the last one has started:
+            # it would miss the death of that one. Now that all have started, this wakes it again.
+            executor.submit(bool)
+            if seconds is not None:
+                timer.start()
+            yield futures
+        finally:
+            timer.cancel()
+            close()
+    for future in futures:
+        future.result()
+
+
+def _executor(number: int, place: Place) -> Executor:
+    if place is None:
+        return ThreadPoolExecutor(number)
+    if place == "ray":
+        return _RayExecutor()
+    return ProcessPoolExecutor(number, get_context("spawn"))
+
+
+class _RayExecutor(Executor):
+    """Runs each call as a task."""
+
+    def submit(self, call: Callable[..., Any], /, *arguments: Any, **options: Any) -> Future[Any]:
+        """Start a task and return a future of its result."""
+        import ray
+
+        future: Future[Any] = ray.remote(_call_it).options(num_cpus=0).remote(call, arguments, options).future()
+        return future
+
+
+def _call_it(call: Callable[..., Any], arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+    """Make a call in a task."""
+    return call(*arguments, **options)

@@ -1,0 +1,1 @@
+"""Serialization of a round: its state as arrays by name, and those arrays in a file."""

@@ -1,0 +1,1 @@
+"""A round joined to its engine. Every target hosts its rounds in `RoundHost`."""

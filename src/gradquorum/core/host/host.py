@@ -1,0 +1,338 @@
+"""A round together with the engine that does its arithmetic. Every target hosts its rounds in this class."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from numpy import ndarray
+from numpy.typing import NDArray
+
+from gradquorum.core.checkpoint.state import decode, encode
+from gradquorum.core.dtypes import real_dtype, round_weight
+from gradquorum.core.engine import get_engine
+from gradquorum.core.errors import CancelledError, ClosedError, InvalidArgumentError, ResourceExhaustedError, no_memory
+from gradquorum.core.host.compaction import Compactor, trim_large
+from gradquorum.core.host.reducers import make_reducers, plainest
+from gradquorum.core.inputs.specs import DenseSpec, RoundSpec, SparseSpec
+from gradquorum.core.inputs.validation import CheckedGradient, CheckedSparse, check_row_shape
+from gradquorum.core.rounds.membership import sort_workers, worker_key
+from gradquorum.core.rounds.records import Batch, Contribution, FormConflict, LagConflict, NotFinite
+from gradquorum.core.rounds.round import Round
+from gradquorum.core.rounds.waiters import Deadline, Handle
+from gradquorum.core.values.receipts import ApplyReceipt
+from gradquorum.targets.interface import Merged, Terms
+
+__all__ = ["RoundHost"]
+
+
+class RoundHost:
+    """Makes blocks of gradients, offers them to its round, compacts its log and merges what is detached.
+
+    Nothing here is guarded: after `__init__` only `hold_little` changes it, and single calls of `coroutines`. The round
+    has the lock.
+    """
+
+    def __init__(
+        self, spec: RoundSpec, reducers: Sequence[Any] | None = None, compactor: Compactor | None = None
+    ) -> None:
+        """Make a round.
+
+        Args:
+            spec: what it does.
+            reducers: what does the arithmetic of each member, if that is not an engine in this process.
+            compactor: what compacts its log, if that is not done by the same reducers.
+        """
+        options = spec.options
+        self.spec = spec
+        self.engine_name = get_engine(options.engine).name
+        self._names = tuple(spec.members)
+        self._specs = tuple(spec.members.values())
+        self._policy = spec.policy
+        self._defers = self._policy.defers
+        self._reducer_specs = spec.reducer_specs()
+        self._reducers: list[Any] = list(reducers) if reducers is not None else make_reducers(spec)
+        self._compactor = compactor or Compactor(spec, self._reducers)
+        self._compacts = self._compactor.is_on
+        self._weight_dtypes = spec.weight_dtypes()
+        self._has_weight = [dtype is not None for dtype in self._weight_dtypes]
+        if self._policy.weighs:
+            self._weight_dtypes = [real_dtype(reducer.accumulate_dtype) for reducer in self._reducer_specs]
+        self._by_worker = options.order == "worker"
+        self._check_finite = options.on_nonfinite != "keep"
+        self._refuses_nonfinite = options.on_nonfinite == "raise"
+        self._plain_block, self._row_shape, self._num_table_rows = plainest(spec, self._reducers[0])
+        self._packed_block: Any = None if self._plain_block is None else self._reducers[0].packed_block
+        self.coroutines: set[Any] = set()
+        """The takes that coroutines wait for, in case their event loop is closed under them."""
+        self.round = Round(
+            len(self._specs),
+            expected_workers=options.expected_workers,
+            max_per_worker=options.max_per_worker,
+            max_bytes=options.max_bytes,
+            block_when_full=options.on_full == "block",
+            compact_from_bytes=self._compactor.from_bytes,
+            staleness=self._policy,
+            raise_nonfinite=self._refuses_nonfinite,
+        )
+
+    def hold_little(self, growth: float) -> None:
+        """Merge the log when it is so many times as large as its distinct rows, and let memory count more than time.
+
+        Large pieces of freed memory are not kept for reuse, and a take consumes the blocks of its round. Call it before
+        any apply. The round must then have one user, who calls it from one thread at a time and never asks for its
+        state.
+        """
+        self._compactor.hold_little(growth)
+
+    def make_room(self) -> None:
+        """Merge the log now if that frees much of it, so that what comes has its memory."""
+        self._compactor.make_room(self.round)
+
+    # Applies
+
+    def apply(
+        self,
+        handle: Handle,
+        gradients: CheckedGradient,
+        terms: Terms,
+        deadline: Deadline | None = None,
+    ) -> ApplyReceipt:
+        """Put a gradient in order, copy it, and have it judged. The deadline is by default that of the terms."""
+        self._raise_late_error(gradients, terms.local_step)
+        deadline = deadline or (None if terms.timeout is None else Deadline(terms.timeout))
+        lag = self.round.lag_of(terms.local_step) if self._policy.weighs else 0
+        while True:
+            try:
+                contribution = self._contribution(gradients, terms, lag)
+            except MemoryError as error:
+                raise no_memory(error) from error
+            try:
+                receipt = self._offer(handle, contribution, terms, deadline)
+                break
+            except LagConflict as conflict:  # the step has changed meanwhile
+                lag = conflict.lag
+            except NotFinite:
+                names = [self._where(i) or "grad: " for i, block in enumerate(contribution.blocks) if not block.finite]
+                raise InvalidArgumentError(f"{''.join(names)}expected finite values, got NaN or infinity") from None
+            except FormConflict as conflict:
+                self._raise_conflict(gradients, conflict.member, conflict.expected)
+                raise  # cannot happen: the forms do differ
+        del contribution  # from here on only the log keeps it
+        self._compactor.look(self.round)
+        return receipt
+
+    def apply_plain(
+        self,
+        handle: Handle,
+        indices: Any,
+        values: Any,
+        terms: Terms,
+        packed_shape: tuple[int, ...] | None = None,
+    ) -> ApplyReceipt | None:
+        """Check and apply in one go; None, and nothing has happened, unless it is the plainest of gradients.
+
+        That is what `AbstractSparseReducer.plain_block` takes, for the one sparse member of a round.
+
+        Args:
+            handle: on the round.
+            indices: of the gradient, or the memory in which it lies, as `AbstractSparseReducer.pack` writes it,
+            values: of the gradient, or how many rows lie there,
+            terms: of the gradient,
+            packed_shape: None, or the shape of those rows.
+        """
+        make, row_shape = self._plain_block, self._row_shape
+        if make is None:
+            return None
+        if packed_shape is not None:
+            if row_shape is not None and row_shape != packed_shape:
+                return None
+            make, row_shape = self._packed_block, packed_shape
+        elif row_shape is None:
+            if type(values) is not ndarray:
+                return None
+            row_shape = values.shape[1:]
+        weight = terms.weight
+        if self._weight_dtypes[0] is not None:
+            weight = round_weight(weight, self._weight_dtypes[0])
+        rows, check = self._num_table_rows, self._check_finite
+        try:
+            block = make(indices, values, row_shape, rows, weight, terms.lend, check)
+        except MemoryError as error:
+            raise no_memory(error) from error
+        if block is None or (self._refuses_nonfinite and not block.finite):
+            return None
+        contribution = Contribution(
+            (block,),
+            (row_shape,),
+            block.num_bytes,
+            terms.worker,
+            terms.sequence,
+            not check or block.finite,
+            terms.lend and block.lent,
+        )
+        try:
+            receipt = self.round.offer(handle, contribution, terms.local_step)
+            if receipt is None:
+                receipt = self._offer(handle, contribution, terms)
+        except FormConflict:
+            return None
+        del block, contribution
+        if self._compacts and self.round.log_bytes > self.round.compact_above_bytes:
+            self._compactor.compact_large(self.round)
+        return receipt
+
+    def _offer(
+        self, handle: Handle, contribution: Contribution, terms: Terms, deadline: Deadline | None = None
+    ) -> ApplyReceipt:
+        """Have a contribution judged, when there is room for it."""
+        has_waited = False
+        while True:
+            try:
+                receipt = self.round.offer(handle, contribution, terms.local_step)
+            except ClosedError:
+                if has_waited:  # there was room when it was closed
+                    raise CancelledError("apply was cancelled while it waited for room") from None
+                raise
+            if receipt is not None:
+                return receipt
+            deadline = deadline or Deadline(terms.timeout)
+            if not self._compactor.compact(self.round, 1.1, 0):
+                self.round.wait_for_room(handle, contribution, terms.local_step, deadline)
+                has_waited = True
+                deadline.check()
+
+    def _contribution(self, gradients: CheckedGradient, terms: Terms, lag: int) -> Contribution:
+        lateness = self._lateness(terms, lag) if lag else 1.0
+        blocks: list[Any] = []
+        num_bytes, finite, lent, vanishes = 0, True, False, False
+        for i, (reducer, gradient) in enumerate(zip(self._reducers, gradients, strict=True)):
+            weight, weight_dtype = 1.0, self._weight_dtypes[i]
+            if weight_dtype is not None:
+                weight = round_weight(lateness * (terms.weight if self._has_weight[i] else 1.0), weight_dtype)
+                vanishes = vanishes or weight == 0
+            lend = terms.lend or not gradient.borrowed  # what was converted for us need not be copied again
+            values = gradient[:2] if isinstance(gradient, CheckedSparse) else gradient[:1]
+            block = reducer.block(*values, weight=weight, lend=lend, check_finite=self._check_finite)
+            blocks.append(block)
+            num_bytes += block.num_bytes
+            finite = finite and block.finite
+            lent = lent or (block.lent and gradient.borrowed)
+        forms = tuple([gradient.row_shape for gradient in gradients])
+        names = terms.worker, terms.sequence
+        return Contribution(tuple(blocks), forms, num_bytes, *names, finite, lent, lag=lag, vanishes=vanishes)
+
+    def _lateness(self, terms: Terms, lag: int) -> float:
+        """Return the weight of a late gradient; any number for one that will be dropped, as it has none."""
+        if lag > self._policy.max_lag:
+            return 1.0
+        try:
+            return self._policy.weight(lag)
+        except Exception:
+            if not self.round.was_judged(terms.worker, terms.sequence):  # a duplicate has no weight, either
+                raise
+            return 1.0
+
+    def _raise_late_error(self, gradients: CheckedGradient, local_step: int | None) -> None:
+        for member, gradient in enumerate(gradients):
+            if gradient.late_error is not None:
+                expected = self.round.forms_for(local_step)[member]
+                if expected is not None:
+                    self._raise_conflict(gradients, member, expected)
+                raise InvalidArgumentError(gradient.late_error)
+
+    def _raise_conflict(self, gradients: CheckedGradient, member: int, expected: tuple[int, ...]) -> None:
+        got = gradients[member].row_shape
+        if got is not None:
+            check_row_shape(self._where(member), self._specs[member], expected, got)
+
+    def _where(self, member: int) -> str:
+        return f"{self._names[member]}: " if self._names[member] else ""
+
+    # Checkpoints
+
+    def state(self, handle: Handle) -> dict[str, NDArray[Any]]:
+        """Return all that the round holds at one moment, as arrays by name that nobody else has.
+
+        Raises:
+            ClosedError: the handle is closed.
+            ResourceExhaustedError: there is no memory for the copies.
+        """
+        snapshot = self.round.snapshot(handle)
+        try:
+            return encode(snapshot, self.spec, self._reducers)
+        except MemoryError as error:
+            raise ResourceExhaustedError(f"no memory for the state: {error or 'allocation failed'}") from error
+
+    def load_state(self, handle: Handle, state: Mapping[str, Any], *, rejoin: bool = False) -> None:
+        """Put what `state` returned in the place of what the round holds, which must be no gradient.
+
+        The workers that are here now stay. `rejoin` is for a new round: workers that had left are still gone, unless
+        all had left, so that another training begins; the others have to join again, as nobody knows whether they live.
+
+        Raises:
+            InvalidArgumentError: it is no such state, one of another spec, or the round holds gradients. Nothing has
+                changed.
+            ClosedError: the handle is closed.
+            ResourceExhaustedError: there is no memory for the copies. Nothing has changed.
+        """
+        try:
+            snapshot = decode(state, self.spec, self._reducers)
+        except MemoryError as error:
+            raise ResourceExhaustedError(f"no memory for the state: {error or 'allocation failed'}") from error
+        members = None
+        if rejoin:
+            left = {worker: False for worker, live in snapshot.members.items() if not live}
+            members = left if len(left) < len(snapshot.members) else {}
+        self.round.restore(handle, snapshot, members)
+
+    # Takes
+
+    def merge(self, batch: Batch) -> Merged:
+        """Merge a detached round. The batch stays whole, whatever happens.
+
+        Raises:
+            ResourceExhaustedError: there is no memory for the result.
+        """
+        contributions = batch.contributions
+        if self._by_worker:
+            contributions = sorted(contributions, key=_worker_order)
+        holds_little = self._compactor.holds_little
+        if holds_little:
+            trim_large()
+        try:
+            members: list[Any] = []
+            left_out: tuple[int, ...] = ()
+            for shape in batch.forms:  # `enumerate` and a comprehension would take half as long as a small merge
+                i, blocks = len(members), []
+                for contribution in contributions:
+                    blocks.append(contribution.blocks[i])
+                if shape is None:
+                    shape = _empty_shape(self._specs[i])
+                    left_out += (i,)
+                if holds_little and isinstance(self._specs[i], SparseSpec):
+                    batch.kept = batch.kept or {}
+                    kept = batch.kept.setdefault(i, [])
+                    members.append(self._reducers[i].consume(blocks, shape, batch.num_gradients, kept))
+                else:
+                    members.append(self._reducers[i].merge(blocks, shape, batch.num_gradients))
+        except MemoryError as error:
+            raise ResourceExhaustedError(
+                f"no memory for the result: {error or 'allocation failed'}; the round is kept whole for the next take"
+            ) from error
+        if self._defers:  # deferred gradients have come into the open round, and perhaps no apply follows
+            self._compactor.look(self.round)
+        workers = sort_workers(batch.workers) if batch.workers else ()
+        return Merged(members, batch.num_gradients, batch.step, workers, left_out)
+
+
+def _worker_order(contribution: Contribution) -> tuple[tuple[bool, int, str], bool, int]:
+    """Order by worker, then sequence; what has no sequence comes last, in order of acceptance."""
+    worker, sequence = contribution.worker, contribution.sequence
+    assert worker is not None
+    return worker_key(worker), sequence is None, sequence or 0
+
+
+def _empty_shape(spec: SparseSpec | DenseSpec) -> tuple[int, ...]:
+    """Return the row shape (dense: the shape) of a round in which nobody said which."""
+    return tuple(0 if size is None else size for size in spec._row_shape)

@@ -1,0 +1,62 @@
+"""What does the arithmetic of a round's members in this process, also on gradients before they are sent to another."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from gradquorum.core.engine import AbstractEngine, ReducerSpec, get_engine
+from gradquorum.core.engine.weighting import weighing_dense_reducer, weighing_sparse_reducer
+from gradquorum.core.inputs.arrays import MAX_INT64
+from gradquorum.core.inputs.specs import DenseSpec, RoundSpec, SparseSpec
+
+__all__ = ["make_mergers", "make_reducers", "plainest"]
+
+
+def make_reducers(spec: RoundSpec, *, num_threads: int | None = None) -> list[Any]:
+    """Return what does the arithmetic of each member in this process, on so many threads if the spec does not say."""
+    engine, weighs = get_engine(spec.options.engine), spec.policy.weighs
+    reducers = spec.reducer_specs()
+    if spec.options.num_threads is None and num_threads is not None:
+        reducers = [reducer._replace(num_threads=num_threads) for reducer in reducers]
+    return [
+        _reducer(engine, member, reducer, weighs=weighs)
+        for member, reducer in zip(spec.members.values(), reducers, strict=True)
+    ]
+
+
+def _reducer(engine: AbstractEngine, member: SparseSpec | DenseSpec, spec: ReducerSpec, *, weighs: bool) -> Any:
+    """Return what does the arithmetic of a member."""
+    if isinstance(member, SparseSpec):
+        return weighing_sparse_reducer(engine, spec) if weighs else engine.sparse_reducer(spec)
+    return weighing_dense_reducer(engine, spec) if weighs else engine.dense_reducer(spec)
+
+
+def make_mergers(spec: RoundSpec) -> list[Any]:
+    """Return what merges the repeats of a gradient before it is sent, by member; None for one that is sent as it is.
+
+    What is added up in a wider dtype must not be rounded on its way: whoever receives it merges its repeats.
+    """
+    engine = get_engine(spec.options.engine)
+    return [
+        engine.sparse_reducer(ReducerSpec(reducer.dtype, reducer.dtype, "SUM", reducer.num_threads))
+        if isinstance(member, SparseSpec) and reducer.dtype == reducer.accumulate_dtype
+        else None
+        for member, reducer in zip(spec.members.values(), spec.reducer_specs(), strict=True)
+    ]
+
+
+def plainest(spec: RoundSpec, reducer: Any) -> tuple[Callable[..., Any] | None, tuple[int, ...] | None, int]:
+    """Return what a shortcut for the plainest gradients needs, the reducer being that of the first member.
+
+    That is how to make a block (None if the round is not of the kind), the row shape (None for any), and the rows of
+    the table.
+    """
+    member, *others = spec.members.values()
+    rows, *row_shape = member.shape or (None,)
+    if others or isinstance(member, DenseSpec) or (member.shape and None in row_shape):
+        return None, None, 0
+    if spec.policy.weighs:  # what a block weighs depends on the step
+        return None, None, 0
+    known = tuple(size for size in row_shape if size is not None)
+    return reducer.plain_block, known if member.shape else None, MAX_INT64 if rows is None else rows

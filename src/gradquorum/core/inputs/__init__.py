@@ -1,0 +1,1 @@
+"""Validation of what callers pass. Everything above it assumes good input."""

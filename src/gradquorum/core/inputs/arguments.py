@@ -1,0 +1,108 @@
+"""The terms on which a gradient is offered or awaited, checked at the door."""
+
+from __future__ import annotations
+
+import math
+import numbers
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from gradquorum.core.dtypes import round_weight
+from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
+from gradquorum.core.inputs.arrays import as_integer
+
+__all__ = [
+    "check_choice",
+    "check_count",
+    "check_flag",
+    "check_sequence",
+    "check_timeout",
+    "check_weight",
+    "check_worker",
+]
+
+_NO_NUMBERS = (bool, np.bool_, np.timedelta64)
+"""What counts as a number for Python, but is none here. Of a duration in nanoseconds it would make as many seconds."""
+
+
+def check_choice(what: str, value: Any, allowed: tuple[Any, ...]) -> Any:
+    """Return which of a few words and constants it is. An array, which NumPy compares by element, is none."""
+    for one in allowed:
+        if value is one or (isinstance(value, str) and value == one):
+            return one
+    raise InvalidArgumentError(f"{what}: expected one of {allowed}, got {value!r}")
+
+
+def check_count(what: str, number: Any, least: int = 1, *, or_none: bool = False) -> int:
+    """Return an integer that is not below the least; `or_none` says that the caller would have taken None, too."""
+    count = as_integer(what, number)
+    if count < least:
+        raise InvalidArgumentError(f"{what}: expected {least} or more{', or None;' if or_none else ','} got {count}")
+    return count
+
+
+def check_flag(what: str, flag: Any) -> bool:
+    """Return a flag as a bool."""
+    if flag is not True and flag is not False and not isinstance(flag, np.bool_):
+        raise InvalidArgumentError(f"{what}: expected True or False, got {flag!r}")
+    return bool(flag)
+
+
+def check_worker(worker: Any) -> int | str:
+    """Return a worker's identity as an int or a str."""
+    if type(worker) is str or type(worker) is int:
+        return worker
+    if isinstance(worker, str):
+        return str.__str__(worker)  # what a member of an enum equals, not its name
+    try:
+        return as_integer("worker", worker)
+    except InvalidArgumentError:
+        raise InvalidDTypeError(f"worker: expected an int or a str, got {worker!r}") from None
+
+
+def check_sequence(worker: int | str | None, sequence: Any) -> int:
+    """Return a worker's number for a gradient."""
+    number = as_integer("sequence", sequence)
+    if worker is None:
+        raise InvalidArgumentError(f"sequence: expected worker= beside it, got sequence={number} alone")
+    if number < 0:
+        raise InvalidArgumentError(f"sequence: expected 0 or more, got {number}")
+    return number
+
+
+def check_weight(weight: Any, dtypes: Sequence[Any]) -> float:
+    """Return a gradient's weight, which each of the dtypes must be able to hold; without any it must be 1."""
+    if isinstance(weight, _NO_NUMBERS) or not isinstance(weight, (int, float, np.integer, np.floating)):
+        raise InvalidDTypeError(f"weight: expected a number, got {weight!r}")
+    if not dtypes:
+        if weight == 1:
+            return 1.0
+        raise InvalidArgumentError(f"weight: expected none unless reduction_type is 'MEAN_BY_WEIGHT', got {weight}")
+    try:
+        number = float(weight)
+    except OverflowError:
+        number = math.inf
+    for dtype in dtypes:
+        rounded = round_weight(number, dtype)
+        if not (math.isfinite(rounded) and rounded > 0):
+            raise InvalidArgumentError(f"weight: expected a finite number above 0 in {dtype.name}, got {weight}")
+    return number
+
+
+def check_timeout(timeout: Any) -> float | None:
+    """Return seconds; None, as for infinity, is without end."""
+    if timeout is None:
+        return None
+    if type(timeout) is float and 0.0 <= timeout < math.inf:  # asking an abstract class is slow
+        return timeout
+    if isinstance(timeout, _NO_NUMBERS) or not isinstance(timeout, numbers.Real):
+        raise InvalidArgumentError(f"timeout: expected seconds or None, got {timeout!r}")
+    try:
+        seconds = float(timeout)
+    except OverflowError:
+        seconds = math.inf if timeout > 0 else -math.inf  # type: ignore[operator]
+    if not seconds >= 0:
+        raise InvalidArgumentError(f"timeout: expected 0 or more seconds, or None; got {timeout!r}")
+    return None if seconds == math.inf else seconds

@@ -1,0 +1,162 @@
+"""When gradients arrive, and what another quorum would have cost.
+
+A gradient belongs to the round in which it counts; one that is dropped as stale belongs to the round of its
+`local_step`. Its arrival time is the time since that round began, which is when the round before was detached. So it
+includes the time that the taker needs to merge, update and publish. Gradients that a round begins with, because they
+were deferred or an ``exact`` take left them over, arrive at 0.
+
+For one recorded round, let ``T(1) <= T(2) <= ... <= T(m)`` be the arrival times of its m gradients. A quorum of N would
+have waited ``T(N)``, and those after that moment would have come too late. This assumes that the workers would have
+behaved the same; in fact a slow worker whose gradient is dropped begins its next one late, which another quorum would
+change.
+"""
+
+from __future__ import annotations
+
+import math
+import numbers
+from array import array
+from bisect import bisect_right
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.system.clock import monotonic
+
+__all__ = ["ArrivalReport", "Arrivals", "QuorumFigures", "arrival_report"]
+
+MOST_ARRIVALS = 1024
+"""Of one round; those that come after it are not recorded."""
+
+
+class Arrivals:
+    """The arrival times of the last rounds.
+
+    Guarded by the lock of the round that it belongs to.
+    """
+
+    def __init__(self, num_rounds: int) -> None:
+        self._num_rounds = num_rounds
+        self._rounds: dict[int, tuple[float, array[float]]] = {}
+        """By step, oldest first: when it began, and the arrival times."""
+        self._open: int | None = None
+
+    def begin(self, step: int, num_here: int) -> None:
+        """Begin the round of a step, with so many gradients in it."""
+        self._rounds.pop(step, None)
+        self._rounds[step] = monotonic(), array("d", [0.0]) * min(num_here, MOST_ARRIVALS)
+        self._open = step
+        if len(self._rounds) > self._num_rounds + 1:
+            self._rounds.pop(next(iter(self._rounds)), None)
+
+    def restart(self, step: int, num_here: int) -> None:
+        """Forget the open round, and begin that of a step; but if gradients are in it already, do not record it."""
+        if self._open is not None:
+            self._rounds.pop(self._open, None)
+        self.begin(step, 0)
+        if num_here:
+            self._rounds.pop(step, None)  # nobody knows when they arrived
+
+    def record(self, step: int) -> None:
+        """Record that a gradient of the round of that step is here."""
+        entry = self._rounds.get(step)
+        if entry is not None and len(entry[1]) < MOST_ARRIVALS:
+            entry[1].append(monotonic() - entry[0])
+
+    def times(self) -> list[list[float]]:
+        """Return the arrival times of the rounds that were taken, oldest first."""
+        return [list(times) for step, (_, times) in self._rounds.items() if step != self._open and times]
+
+
+class QuorumFigures(NamedTuple):
+    """What would have happened with one quorum."""
+
+    num_required: int
+    num_rounds: int
+    """Rounds in which at least this many gradients arrived; the other figures are over these."""
+    mean_wait: float
+    """Mean seconds until the quorum was reached."""
+    longest_wait: float
+    """Longest of these waits, in seconds."""
+    mean_late: float
+    """Mean number of gradients of the round that arrived afterwards."""
+
+    @property
+    def gradients_per_second(self) -> float:
+        """Gradients used per second: `num_required` / `mean_wait`."""
+        return self.num_required / max(self.mean_wait, 1e-9)
+
+
+class ArrivalReport(NamedTuple):
+    """How long rounds would have waited, and how many gradients would have been too late, for each quorum.
+
+    Example:
+        >>> from gradquorum.core.rounds.arrivals import arrival_report
+        >>> report = arrival_report([[1.0, 1.1, 1.2, 9.0], [1.0, 1.2, 1.2, 7.0]])
+        >>> print(report)
+        2 rounds
+        num_required  rounds  mean wait s  longest wait s  mean late  gradients/s
+                   1       2       1.0000          1.0000       3.00         1.00
+                   2       2       1.1500          1.2000       1.50         1.74
+                   3       2       1.2000          1.2000       1.00         2.50
+                   4       2       8.0000          9.0000       0.00         0.50
+        >>> report.suggest_num_required()
+        3
+    """
+
+    num_rounds: int
+    """Number of rounds recorded."""
+    quorums: tuple[QuorumFigures, ...]
+    """The figures for quorums of 1, 2, ... up to the most gradients that one round had."""
+
+    def suggest_num_required(self, *, gain: float = 1.0) -> int:
+        """Return the quorum with the most progress per second: the N that maximises ``N ** gain / mean_wait(N)``.
+
+        Record rounds that wait for all workers: quorums above the one that is running look slower than they are. Only
+        those that at least half of the rounds reached are considered; for others, the wait is unknown. If several are
+        equally good, the largest is returned.
+
+        Args:
+            gain: how much a round gains from more gradients, above 0 and at most 1. With 1, each gradient is worth the
+                same in any round. With 0.5, what counts is the error of their mean, which falls with the square root of
+                N; that favours smaller quorums.
+
+        Raises:
+            InvalidArgumentError: nothing has been recorded, or `gain` is invalid.
+        """
+        if isinstance(gain, bool) or not isinstance(gain, numbers.Real) or not 0 < gain <= 1:
+            raise InvalidArgumentError(f"gain: expected a number above 0 and at most 1, got {gain!r}")
+        power = float(gain)
+        known = [figures for figures in self.quorums if 2 * figures.num_rounds >= self.num_rounds]
+        if not known:
+            raise InvalidArgumentError(
+                "suggest_num_required: expected recorded arrivals of at least one round, got none; call "
+                "observe_arrivals() and let some rounds go by"
+            )
+        best = max(known, key=lambda f: (f.num_required**power / max(f.mean_wait, 1e-9), f.num_required))
+        return best.num_required
+
+    def __str__(self) -> str:
+        lines = [
+            f"{self.num_rounds} rounds",
+            "num_required  rounds  mean wait s  longest wait s  mean late  gradients/s",
+        ]
+        lines += [
+            f"{f.num_required:12}  {f.num_rounds:6}  {f.mean_wait:11.4f}  {f.longest_wait:14.4f}  "
+            f"{f.mean_late:9.2f}  {f.gradients_per_second:11.2f}"
+            for f in self.quorums
+        ]
+        return "\n".join(lines)
+
+
+def arrival_report(times: Sequence[Sequence[float]]) -> ArrivalReport:
+    """Return the report on rounds of which these are the arrival times, in seconds, each in order."""
+    quorums = []
+    for need in range(1, max(map(len, times), default=0) + 1):
+        reached = [arrived for arrived in times if len(arrived) >= need]
+        waits = [arrived[need - 1] for arrived in reached]
+        late = sum(len(arrived) - bisect_right(arrived, wait) for arrived, wait in zip(reached, waits, strict=True))
+        quorums.append(
+            QuorumFigures(need, len(reached), math.fsum(waits) / len(waits), max(waits), late / len(reached))
+        )
+    return ArrivalReport(len(times), tuple(quorums))

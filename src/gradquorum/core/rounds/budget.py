@@ -1,0 +1,98 @@
+"""How much memory a round may hold, and who waits for some."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from gradquorum.core.errors import DeadlineExceededError, ResourceExhaustedError
+from gradquorum.core.rounds.waiters import (
+    Deadline,
+    Handle,
+    RLock,
+    Waiter,
+    cancel_closed,
+    join_line,
+    wait_in_line,
+    wake_all,
+)
+
+__all__ = ["Budget"]
+
+
+class Budget:
+    """The memory of a round, under the round's lock.
+
+    Guarded by ``_lock``: ``_line``. How much is held the round knows.
+    """
+
+    def __init__(self, lock: RLock, max_bytes: int | None, *, block: bool) -> None:
+        self._lock = lock
+        self._max_bytes = max_bytes
+        self._block = block
+        self._line: deque[Waiter] = deque()
+
+    def has_room(self, num_bytes: int, held_bytes: int) -> bool:
+        """Tell whether so much more may be held."""
+        return self._max_bytes is None or held_bytes + num_bytes <= self._max_bytes
+
+    def look_again(self) -> None:
+        """Wake who waits for room: some was freed, or none can be any more. The caller holds the lock."""
+        if self._line:
+            wake_all(self._line)
+
+    def cancel_closed(self) -> None:
+        """End the waits of closed handles. The caller holds the lock."""
+        cancel_closed(self._line, "apply was cancelled while it waited for room")
+
+    def line_up(self, handle: Handle, num_bytes: int, held_bytes: int, deadline: Deadline, stuck: str | None) -> Waiter:
+        """Return a waiter in the line for room. The caller holds the lock.
+
+        Args:
+            handle: whose apply this is.
+            num_bytes: what it needs.
+            held_bytes: what the round holds.
+            deadline: when to give up.
+            stuck: why no take can free memory, or None if one can.
+
+        Raises:
+            ResourceExhaustedError: the accumulator does not block, or no take can free enough memory.
+            DeadlineExceededError: it is too late to wait.
+        """
+        figures = f"{held_bytes} of max_bytes={self._max_bytes} bytes are held and the gradient needs {num_bytes}"
+        why = None
+        if self._max_bytes is not None and num_bytes > self._max_bytes:
+            why = "no take can make room for it"
+        elif not self._block:
+            why = "take the round first, or use on_full='block'"
+        elif stuck is not None:
+            why = f"no take can free memory: {stuck}"
+        if why is not None:
+            raise ResourceExhaustedError(
+                f"no room for the gradient: {figures}; {why}",
+                needed_bytes=num_bytes,
+                held_bytes=held_bytes,
+                max_bytes=self._max_bytes,
+            )
+        if deadline.passed:
+            raise DeadlineExceededError(
+                f"apply: no room within {deadline.timeout} s: {figures}", have=held_bytes, need=num_bytes
+            )
+        return self.add_waiter(handle)
+
+    def add_waiter(self, handle: Handle) -> Waiter:
+        """Return a new waiter in the line, without asking whether it can ever be served. The caller holds the lock."""
+        return join_line(self._line, handle)
+
+    def end_wait(self, deadline: Deadline) -> None:
+        """Let the apply of that deadline wait no longer."""
+        with self._lock:
+            deadline.at = 0.0
+            self.look_again()
+
+    def wait(self, waiter: Waiter, deadline: Deadline) -> None:
+        """Wait until it is worth another look.
+
+        Raises:
+            CancelledError: the handle was closed meanwhile.
+        """
+        wait_in_line(waiter, self._line, self._lock, deadline)

@@ -1,0 +1,64 @@
+"""Which step's parameters are out, and who waits for the next."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from gradquorum.core.errors import CancelledError, ClosedError, DeadlineExceededError
+from gradquorum.core.rounds.waiters import (
+    Deadline,
+    Handle,
+    RLock,
+    Waiter,
+    cancel_closed,
+    join_line,
+    wait_in_line,
+    wake_all,
+)
+
+__all__ = ["Publication"]
+
+_CANCELLED = "wait_published was cancelled"
+
+
+class Publication:
+    """The published step of a round, under the round's lock.
+
+    Guarded by ``_lock``: ``step`` (may be read without) and ``_line``.
+    """
+
+    def __init__(self, lock: RLock) -> None:
+        self._lock = lock
+        self.step = 0
+        self._line: deque[Waiter] = deque()
+
+    def publish(self, step: int) -> None:
+        """Publish a step and wake who waits. The caller holds the lock."""
+        self.step = step
+        wake_all(self._line)
+
+    def cancel_closed(self) -> None:
+        """End the waits of closed handles. The caller holds the lock."""
+        cancel_closed(self._line, _CANCELLED)
+
+    def wait(self, handle: Handle, step: int, deadline: Deadline) -> int:
+        """Wait until a step is published, and return the published one."""
+        has_waited = False
+        while True:
+            with self._lock:
+                published = self.step
+                if handle.closed and not has_waited:
+                    raise ClosedError("this handle has been closed")
+                if published >= step:  # also if the handle was closed right after that
+                    return published
+                if handle.closed:
+                    raise CancelledError(_CANCELLED)
+                if deadline.passed:
+                    raise DeadlineExceededError(
+                        f"wait_published: have {published}, need {step} after {deadline.timeout} s",
+                        have=published,
+                        need=step,
+                    )
+                waiter = join_line(self._line, handle)
+            wait_in_line(waiter, self._line, self._lock, deadline)
+            has_waited = True

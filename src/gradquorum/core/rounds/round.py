@@ -1,0 +1,507 @@
+"""The round: a log of contributions plus a few words of state, under one lock.
+
+It decides which gradients count, when a take is served and with what, and who may still come. It never touches a value,
+and while it holds the lock it calls nobody back and logs nothing. The call that completes a quorum detaches the round
+for the oldest take *before it returns*; the taker only merges.
+
+The state and the queue of takes are in `takes.py`. Read there first how a call is written so that no
+interruption leaves it half done.
+"""
+
+from __future__ import annotations
+
+import threading
+import weakref
+
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.rounds.arrivals import Arrivals
+from gradquorum.core.rounds.dedup import NO_MARKS
+from gradquorum.core.rounds.log import Log
+from gradquorum.core.rounds.membership import Worker, sort_workers
+from gradquorum.core.rounds.records import (
+    CONTRIBUTION_BYTES,
+    Batch,
+    Contribution,
+    Figures,
+    Forms,
+    LagConflict,
+    NotFinite,
+    Overview,
+    Prefix,
+    Snapshot,
+    check_forms,
+    merged_forms,
+)
+from gradquorum.core.rounds.takes import Takes
+from gradquorum.core.rounds.waiters import Deadline, Handle, cancel_closed
+from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
+
+__all__ = ["Round"]
+
+_ACCEPTED, _STALE, _DEFERRED = ApplyStatus.ACCEPTED, ApplyStatus.STALE, ApplyStatus.DEFERRED
+"""Looking up a member of an enum takes as long as calling a function."""
+_COMPACTION_SECONDS = 0.1
+"""How long an apply waits for a compaction before it looks whether that was given up."""
+
+
+class Round(Takes):
+    """The state machine of one accumulator or group. All methods may be called from any thread."""
+
+    __slots__ = ()
+
+    # Handles
+
+    def open(self) -> Handle | None:
+        """Return a new handle, or None if the round has been closed."""
+        handle = Handle()
+        with self._lock:
+            if self._closed:
+                return None
+            self._handles.add(handle)
+        return handle
+
+    def close(self, handle: Handle, *, for_all: bool = False) -> int:
+        """Close one handle or all, end their waits, and return how many gradients that discarded."""
+        with self._lock:
+            self._settle()
+            # If Ctrl-C interrupts a close, the next one finishes it: all of this may be done twice.
+            if for_all and not handle.closed:
+                for closing in list(self._handles):
+                    if closing is not handle:
+                        closing.closed = True
+            handle.closed = True
+            self._version += 1
+            cancel_closed(self._queue, "TakeGrad operation was cancelled")
+            self.publication.cancel_closed()
+            self.budget.cancel_closed()
+            if not all(other.closed for other in self._handles):
+                self._serve()
+                return 0
+            self._closed = True
+            count, dropped = self._clear()
+            undelivered, self._undelivered = self._undelivered, []
+            count += sum(batch.num_gradients for batch in undelivered)
+        del dropped, undelivered  # outside the lock: that may run the finalizer of a lent array
+        return count
+
+    def close_others(self, handle: Handle) -> None:
+        """Close all other handles and end their waits."""
+        with self._lock:
+            others = [other for other in self._handles if other is not handle]
+            for other in others:  # all, before the first close serves the takes of those that are still open
+                other.closed = True
+            for other in others:
+                self.close(other)
+
+    # Applies
+
+    def offer(self, handle: Handle, contribution: Contribution, local_step: int | None) -> ApplyReceipt | None:
+        """Judge one gradient; None if there is no memory for it and nothing has been judged.
+
+        Raises:
+            FormConflict: its row shape differs from the round's.
+            LagConflict: it was weighed for another lag.
+            NotFinite: it would count, but is not finite, and the round raises then.
+            InvalidArgumentError: its sequence lies below the window of its worker's marks.
+            ClosedError: the handle has been closed.
+        """
+        worker, sequence = contribution.worker, contribution.sequence
+        with self._lock:
+            while True:
+                if self.abandoned or self._queue:
+                    self._settle()
+                version = self._version
+                if handle.closed:
+                    self._check_open(handle)
+                step, log, marks, accepted = self.step, self._open, NO_MARKS, 0
+                if worker is not None and sequence is not None:
+                    marks = self._marks.get(worker, NO_MARKS)
+                    first = marks.status_of(sequence)
+                    if first is not None:
+                        self._membership.join(worker)
+                        count = log.num_gradients
+                        receipt = ApplyReceipt(ApplyStatus.DUPLICATE, step, self.lag_of(local_step), count, first)
+                        self._serve()  # now that all have joined, it may be certain that a take cannot be satisfied
+                        return receipt
+                status, lag = _ACCEPTED, 0
+                if local_step is not None and local_step < step:
+                    lag = step - local_step
+                if self._weighs and lag != contribution.lag:
+                    raise LagConflict(lag)
+                if lag and (lag > self._staleness.max_lag or contribution.vanishes):  # too late for the open round
+                    status = _STALE
+                    if self._staleness.defers:
+                        status, log = _DEFERRED, self._deferred
+                forms = log.forms
+                if status is not _STALE:
+                    if not log.contributions:
+                        forms = contribution.forms
+                    elif forms != contribution.forms:
+                        check_forms(forms, contribution.forms)
+                        forms = merged_forms(forms, contribution.forms)
+                    if worker is not None:
+                        accepted = log.by_worker.get(worker, 0)
+                    if not contribution.finite:
+                        if self._raises_nonfinite:
+                            raise NotFinite
+                        status = ApplyStatus.SKIPPED
+                    elif self._max_per_worker is not None and accepted >= self._max_per_worker:
+                        status = ApplyStatus.REFUSED
+                    elif self._is_bounded and not self.budget.has_room(contribution.num_bytes, self.held_bytes):
+                        return None
+                if sequence is not None:
+                    marks = marks.judged(sequence, status)
+                if worker is not None:
+                    self._membership.join(worker)
+                added = (contribution,)
+                if version == self._version:
+                    break
+            # Commit.
+            self._version += 1
+            if worker is not None and sequence is not None:
+                self._marks[worker] = marks
+            if status is _ACCEPTED or status is _DEFERRED:
+                log.contributions += added
+                log.num_gradients += 1
+                log.num_bytes += contribution.num_bytes
+                log.forms = forms
+                if worker is not None:
+                    log.by_worker[worker] = accepted + 1
+            elif status is _STALE:
+                self._num_stale += 1
+            count = self._open.num_gradients
+            if self.arrivals is not None and (status is _ACCEPTED or status is _STALE):
+                self.arrivals.record(step if status is _ACCEPTED else step - lag)
+            if self._queue:
+                self._serve()
+        borrower = None
+        if contribution.lent and (status is _ACCEPTED or status is _DEFERRED):
+            borrower = weakref.ref(contribution)
+        return ApplyReceipt(status, step, lag, count, None, borrower)
+
+    def forms_for(self, local_step: int | None) -> Forms:
+        """Return the row shapes that a gradient of that step has to match."""
+        with self._lock:
+            if local_step is None or self.step - local_step <= self._staleness.max_lag:
+                return self._open.forms
+            return self._deferred.forms
+
+    def lag_of(self, local_step: int | None) -> int:
+        """Return how late a gradient of that step is at this moment."""
+        return 0 if local_step is None else max(self.step - local_step, 0)
+
+    def was_judged(self, worker: Worker | None, sequence: int | None) -> bool:
+        """Return whether a gradient is a duplicate.
+
+        Raises:
+            InvalidArgumentError: its sequence lies below the window of its worker's marks.
+        """
+        if worker is None or sequence is None:
+            return False
+        with self._lock:
+            return self._marks.get(worker, NO_MARKS).status_of(sequence) is not None
+
+    def drops(self, local_step: int | None, worker: Worker | None, sequence: int | None) -> bool:
+        """Return whether a gradient is a duplicate or comes too late, and so needs no room.
+
+        Raises:
+            InvalidArgumentError: its sequence lies below the window of its worker's marks.
+        """
+        is_late = self.lag_of(local_step) > self._staleness.max_lag and not self._staleness.defers
+        return is_late or self.was_judged(worker, sequence)
+
+    def wait_for_room(
+        self, handle: Handle, contribution: Contribution, local_step: int | None, deadline: Deadline
+    ) -> None:
+        """Wait until there may be room for a gradient, or it needs none; the errors are those of `Budget`."""
+        num_bytes = contribution.num_bytes
+        with self._lock:
+            self._settle()
+            self._check_open(handle)
+            if self.budget.has_room(num_bytes, self.held_bytes):
+                return
+            if self.drops(local_step, contribution.worker, contribution.sequence):
+                return
+            compaction = None if self._compaction is None else self._compaction()
+            # Another thread's may make room, and wakes us when it ends. If it is ours, we are a signal handler in it.
+            is_elsewhere = compaction is not None and compaction.thread != threading.get_ident()
+            del compaction  # an interrupted one counts as given up when nobody refers to it
+            if is_elsewhere and not deadline.passed:
+                waiter = self.budget.add_waiter(handle)
+                deadline = Deadline(deadline.left(_COMPACTION_SECONDS))
+            else:
+                waiter = self.budget.line_up(handle, num_bytes, self.held_bytes, deadline, self.why_stuck())
+        self.budget.wait(waiter, deadline)
+
+    def why_stuck(self) -> str | None:
+        """Return in words why no take can free memory as things are, or None if one can."""
+        with self._lock:
+            self._settle()
+            if not self._queue or self.detached_bytes:
+                return None
+            have = self._open.num_gradients
+            return f"the oldest one waits for {self._queue[0].num_required} gradients, {have} are here"
+
+    # Compaction
+
+    def begin_compaction(self, *, above_bytes: int) -> Prefix | None:
+        """Return the log for the caller to merge, if it is larger than that and nobody else is at it."""
+        with self._lock:
+            while True:
+                version = self._version
+                log = self._open.contributions
+                if self._is_compacting() or len(log) < 2 or self.log_bytes <= above_bytes:
+                    return None
+                prefix = Prefix(list(log), self._open.num_bytes, self._serial, threading.get_ident())
+                compaction = weakref.ref(prefix)
+                if version == self._version:
+                    break
+            # Commit.
+            self._version += 1
+            self._compaction = compaction
+            return prefix
+
+    @property
+    def log_bytes(self) -> int:
+        """Memory of the log, with what contributions take besides their rows. May be read without the lock."""
+        log = self._open
+        return log.num_bytes + CONTRIBUTION_BYTES * (len(log.contributions) - 1)  # merging leaves one
+
+    def _is_compacting(self) -> bool:
+        return self._compaction is not None and self._compaction() is not None
+
+    def end_compaction(self, prefix: Prefix, merged: Contribution | None, compact_above_bytes: int) -> None:
+        """Swap the merged prefix in, unless the round was detached meanwhile; None leaves the log as it is."""
+        replaced = slice(0, len(prefix.contributions))
+        replacement = () if merged is None else (merged,)
+        line = max(compact_above_bytes, self._compact_from_bytes)
+        with self._lock:
+            # Commit. Nobody else has compacted meanwhile, so the log still begins with the prefix.
+            self._version += 1
+            if prefix.serial == self._serial:
+                self.compact_above_bytes = line
+                if merged is not None:
+                    self._open.contributions[replaced] = replacement
+                    self._open.num_bytes += merged.num_bytes - prefix.num_bytes
+            self._compaction = None
+            self.budget.look_again()
+
+    # Steps
+
+    def set_step(self, handle: Handle, step: int) -> int:
+        """Set the step and return the one before."""
+        with self._lock:
+            self._settle()
+            self._check_open(handle)
+            before = self.step
+            # Commit.
+            self._version += 1
+            self.step = step
+            if self.arrivals is not None and step != before:
+                self.arrivals.restart(step, self._open.num_gradients)
+            self.budget.look_again()  # what waits for room may be late now, and need none
+            return before
+
+    def publish(self, handle: Handle, step: int | None, *, only_raise: bool = False) -> int:
+        """Publish a step, by default the current one, and return the published one."""
+        with self._lock:
+            self._check_open(handle)
+            step = self.step if step is None else step
+            if only_raise and not self.publication.step <= step <= self.step:
+                return self.publication.step
+            self._version += 1
+            self.publication.publish(step)
+            return step
+
+    # Workers
+
+    def join(self, handle: Handle, worker: Worker) -> None:
+        """Count a worker as live."""
+        with self._lock:
+            self._settle()
+            self._check_open(handle)
+            self._version += 1
+            self._membership.join(worker)
+            self._serve()  # now that all have joined, it may be certain that a take cannot be satisfied
+
+    def leave(self, worker: Worker, why: str | None = None) -> None:
+        """Count a worker as gone. Takes that end because of that say why, if it is known."""
+        with self._lock:
+            self._version += 1
+            self._membership.leave(worker, why)
+            self._serve()
+
+    def last_sequence(self, handle: Handle, worker: Worker) -> int:
+        """Return the highest sequence of a worker that was judged, -1 if there is none."""
+        with self._lock:
+            self._check_open(handle)
+            return self._marks.get(worker, NO_MARKS).highest
+
+    def num_accepted(self, handle: Handle, worker: Worker) -> int:
+        """Return how many gradients of a worker the open round holds."""
+        with self._lock:
+            self._settle()
+            self._check_open(handle)
+            return self._open.by_worker.get(worker, 0)
+
+    @property
+    def num_workers(self) -> int:
+        """The named workers that are live."""
+        with self._lock:
+            return self._membership.num_live
+
+    # State
+
+    def figures(self) -> Figures:
+        """Return what a message about a wait says."""
+        with self._lock:
+            self._settle()
+            return Figures(self._open.num_gradients, self.step, self._num_stale)
+
+    def overview(self) -> Overview:
+        """Return what an onlooker is told of this moment."""
+        with self._lock:
+            self._settle()
+            live = sort_workers([worker for worker, is_live in self._membership.all.items() if is_live])
+            return Overview(
+                self.step,
+                self.publication.step,
+                self._open.num_gradients,
+                self._queue[0].num_required if self._queue else None,
+                self._num_stale,
+                self._num_stale_before + self._num_stale,
+                self._num_taken,
+                len(self._undelivered),
+                self.held_bytes,
+                live,
+                tuple([worker for worker in live if worker not in self._open.by_worker]),
+            )
+
+    def num_accumulated(self, handle: Handle) -> int:
+        """Return the gradients in the open round."""
+        with self._lock:
+            self._settle()
+            self._check_open(handle)
+            return self._open.num_gradients
+
+    @property
+    def version(self) -> int:
+        """Changes whenever what the round holds does."""
+        return self._version
+
+    @property
+    def num_deferred(self) -> int:
+        """The late gradients that wait for the next round."""
+        with self._lock:
+            self._settle()
+            return len(self._deferred.contributions)
+
+    def observe(self, handle: Handle, num_rounds: int | None) -> None:
+        """Record the arrival times of so many rounds from now on, anew; None for none."""
+        arrivals = None if num_rounds is None else Arrivals(num_rounds)
+        with self._lock:
+            self._check_open(handle)
+            if arrivals is not None:
+                arrivals.restart(self.step, self._open.num_gradients)
+            self.arrivals = arrivals
+
+    def arrival_times(self, handle: Handle) -> list[list[float]]:
+        """Return the arrival times of the rounds recorded, oldest first."""
+        with self._lock:
+            self._check_open(handle)
+            return [] if self.arrivals is None else self.arrivals.times()
+
+    def snapshot(self, handle: Handle) -> Snapshot:
+        """Return all that the round holds at this moment. Contributions are immutable, so it stays as it is."""
+        with self._lock:
+            self._settle()
+            self._check_open(handle)
+            while True:
+                version = self._version
+                snapshot = Snapshot(
+                    self.step,
+                    self.publication.step,
+                    self._num_stale,
+                    list(self._open.contributions),
+                    self._open.num_gradients,
+                    self._open.forms,
+                    dict(self._open.by_worker),
+                    tuple(self._deferred.contributions),
+                    sorted([*self._undelivered, *self._in_flight.values()], key=_serial_of),
+                    dict(self._marks),
+                    self._membership.all,
+                )
+                if version == self._version:
+                    return snapshot
+
+    def restore(self, handle: Handle, snapshot: Snapshot, members: dict[Worker, bool] | None) -> None:
+        """Replace the state of the round, which must hold no gradients, by a snapshot; serve waiting takes.
+
+        `members` are the workers that ever joined, and whether each is live; None leaves those that are here.
+
+        Raises:
+            InvalidArgumentError: the round holds gradients. Nothing has changed.
+            ClosedError: the handle has been closed.
+        """
+        log, deferred, marks = Log(snapshot.forms), Log.of(snapshot.deferred, self._no_forms), dict(snapshot.marks)
+        log.contributions, log.by_worker = list(snapshot.log), dict(snapshot.accepted)
+        log.num_gradients = snapshot.num_gradients
+        log.num_bytes = sum(contribution.num_bytes for contribution in snapshot.log)
+        with self._lock:
+            while True:
+                self._settle()
+                version, serial = self._version, self._serial
+                self._check_open(handle)
+                held = self._open.num_gradients + self._deferred.num_gradients
+                if held or self._undelivered or self._in_flight:
+                    raise InvalidArgumentError(
+                        f"load_state_dict: expected a round without gradients, got one with {held} accumulated or "
+                        f"deferred and {len(self._undelivered) + len(self._in_flight)} undelivered rounds; take or "
+                        "discard them first"
+                    )
+                undelivered = [batch.with_serial(serial + i) for i, batch in enumerate(snapshot.undelivered)]
+                after = serial + len(undelivered) + 1
+                if version == self._version:
+                    break
+            # Commit.
+            self._version += 1
+            self.step = snapshot.step
+            self._num_stale_before += self._num_stale - snapshot.num_stale  # their sum never falls
+            self._num_stale = snapshot.num_stale
+            self._open, self._deferred, self._undelivered = log, deferred, undelivered
+            self._marks, self._serial = marks, after
+            self.compact_above_bytes = self._compact_from_bytes
+            if members is not None:
+                self._membership.replace(members)
+            self.publication.publish(snapshot.published_step)
+            if self.arrivals is not None:
+                self.arrivals.restart(self.step, self._open.num_gradients)
+            self._serve()
+
+    def discard(self, handle: Handle) -> int:
+        """Empty the open round, and what waits for the next, and return how many gradients that were."""
+        with self._lock:
+            self._settle()
+            self._check_open(handle)
+            count, dropped = self._clear()
+            if self.arrivals is not None:
+                self.arrivals.restart(self.step, self._open.num_gradients)
+            self._serve()  # what workers that have left had added is gone
+        del dropped  # outside the lock: that may run the finalizer of a lent array
+        return count
+
+    def _clear(self) -> tuple[int, object]:
+        """Empty the open round and what waits for the next; return the number of gradients, and what holds them."""
+        dropped = self._open, self._deferred
+        log, deferred = Log(self._no_forms), Log(self._no_forms)
+        # Commit.
+        self._version += 1
+        self._open, self._deferred = log, deferred
+        self._serial += 1
+        self.compact_above_bytes = self._compact_from_bytes
+        self.budget.look_again()
+        return sum(log.num_gradients for log in dropped), dropped
+
+
+def _serial_of(batch: Batch) -> int:
+    return batch.serial

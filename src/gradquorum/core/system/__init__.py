@@ -1,0 +1,1 @@
+"""Threads, clocks and shared memory: the operating system as this library uses it."""

@@ -1,0 +1,1 @@
+"""The values that calls return: receipts and gradients."""

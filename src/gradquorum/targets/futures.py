@@ -1,0 +1,169 @@
+"""What all targets do for takes that wait: how an outcome gets to who waits for it, and what a long wait logs."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import contextlib
+import logging
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from gradquorum.core.rounds.round import Round
+from gradquorum.core.system.clock import monotonic
+
+if TYPE_CHECKING:
+    import asyncio
+
+__all__ = ["LongWait", "SteadyFuture", "TakeFuture", "log_waiting", "outcome_of", "settle", "try_to_resolve"]
+
+T = TypeVar("T")
+
+FIRST_LOG_SECONDS = 60.0
+"""What has waited this long says so in the log, ..."""
+NEXT_LOG_SECONDS = 600.0
+"""... and again whenever this much more has passed."""
+
+_HAND_OUT_SECONDS = 1e-3
+
+_logger = logging.getLogger("gradquorum")
+
+
+class LongWait:
+    """A wait that begins now, and when it is to be logged."""
+
+    __slots__ = ("_since", "log_at")
+
+    def __init__(self) -> None:
+        self._since = monotonic()
+        self.log_at = self._since + FIRST_LOG_SECONDS
+        """On the monotonic clock."""
+
+    @property
+    def seconds(self) -> float:
+        """How long it has lasted."""
+        return monotonic() - self._since
+
+    @property
+    def log_after(self) -> float:
+        """Seconds from now to the next line of the log, 0 if it is due."""
+        return max(self.log_at - monotonic(), 0.0)
+
+    def is_due(self) -> bool:
+        """Tell whether to log the wait now. Then the next line is due `NEXT_LOG_SECONDS` later."""
+        if self.log_after:
+            return False
+        self.log_at += NEXT_LOG_SECONDS
+        return True
+
+
+class SteadyFuture(concurrent.futures.Future[T]):
+    """A future whose outcome a thread of ours sets, in the midst of its work: no callback of the user's ends that."""
+
+    def set_result(self, result: T) -> None:
+        with _going_on():
+            super().set_result(result)
+
+    def set_exception(self, exception: BaseException | None) -> None:
+        with _going_on():
+            super().set_exception(exception)
+
+
+@contextlib.contextmanager
+def _going_on() -> Iterator[None]:
+    """Log what the base class lets through, such as SystemExit."""
+    try:
+        yield
+    except BaseException:
+        _logger.exception("a callback of a future failed")
+
+
+class TakeFuture(SteadyFuture[T]):
+    """What `submit_take` returns: its `cancel` works until the round is detached."""
+
+    def __init__(self, withdraw: Callable[[], bool]) -> None:
+        """Prepare a future whose `cancel` takes the take out of the queue by `withdraw`, if that returns True."""
+        super().__init__()
+        self.withdraw = withdraw
+        self.is_handed_out: bool | None = None
+        """Whether the caller of `submit_take` has this future; None until that is decided. `submit_take` assigns True
+        right before it returns, and False if an exception, such as Ctrl-C, ends it instead."""
+
+        self._telling = threading.RLock()
+        """Several threads may cancel at once, and Ctrl-C may cut off the one that tells those who wait."""
+        self._has_told = False
+        """Guarded by _telling."""
+
+    def cancel(self) -> bool:
+        if not self.done() and self.withdraw():
+            self.end()
+        return self.cancelled()
+
+    def end(self) -> None:
+        """Cancel it, as its take is out of the queue. May be called again."""
+        if super().cancel():
+            with self._telling:
+                if not self._has_told:
+                    self.set_running_or_notify_cancel()
+                    self._has_told = True
+
+    def wait_until_handed_out(self) -> bool:
+        """Wait until it is decided whether the caller has this future. Only if so may its round count as delivered."""
+        while self.is_handed_out is None:
+            time.sleep(_HAND_OUT_SECONDS)
+        return self.is_handed_out
+
+
+async def outcome_of(arrived: asyncio.Future[T]) -> T:
+    """Wait for what `try_to_resolve` gives a coroutine's future: return the result or raise the error.
+
+    The future does not keep the error. Its traceback refers to frames that refer to the future: they, and all that the
+    caller has, would live until the garbage collector runs.
+    """
+    outcome: Any = await arrived
+    if len(outcome) == 2:
+        raise outcome.pop()
+    result: T = outcome[0]
+    return result
+
+
+def try_to_resolve(loop: Any, arrived: Any, result: Any, error: BaseException | None) -> bool:
+    """Give a coroutine that awaits `outcome_of` a result or an error, from any thread; False if its loop is closed.
+
+    A future that was cancelled stays so.
+    """
+    try:
+        loop.call_soon_threadsafe(_resolve, arrived, result, error)
+    except RuntimeError:  # the loop is closed: nobody waits any more
+        return False
+    return True
+
+
+def _resolve(arrived: Any, result: Any, error: BaseException | None) -> None:
+    if not arrived.done():  # else it was cancelled
+        arrived.set_result([result] if error is None else [result, error])
+
+
+def log_waiting(look: Callable[[], Any], num_required: int, wait: LongWait) -> None:
+    """Say how long a take has waited, and for what.
+
+    `look` returns what `Figures` has. Nothing that fails in it, or in a log handler of the user's, ends the take.
+    """
+    with contextlib.suppress(Exception):
+        figures = look()
+        _logger.warning(
+            "a take has waited %.0f s: have %d, need %d at step %d; %d dropped as stale since the round began",
+            wait.seconds,
+            figures.have,
+            num_required,
+            figures.step,
+            figures.num_stale,
+        )
+
+
+def settle(round_: Round) -> None:
+    """Take back the rounds of abandoned tickets, and say how many gradients were lost, as the round had closed."""
+    orphaned = round_.settle()
+    if orphaned:
+        _logger.warning("%d gradients were discarded: their take was cut off after the accumulator closed", orphaned)

@@ -1,0 +1,206 @@
+"""Takes that nobody blocks on: each waits in a thread of its own, and hands its result to a future or a coroutine."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import Any, Generic, TypeVar
+
+from gradquorum.core.system.gate import Gate
+from gradquorum.core.system.threads import Daemon
+from gradquorum.targets.futures import try_to_resolve
+from gradquorum.targets.process.client.connection import Connection
+from gradquorum.targets.process.client.session import Client
+from gradquorum.targets.process.protocol import messages as m
+from gradquorum.targets.process.protocol.channel import BrokenChannel
+from gradquorum.targets.process.protocol.codec import encode
+
+__all__ = ["Handover", "WaitingTake"]
+
+T = TypeVar("T")
+
+_WITHDRAW_SECONDS = 30.0
+_LOOK_UP_SECONDS = 1.0
+_SETTLE_SECONDS = 1.0
+
+
+class WaitingTake:
+    """A take that waits in a thread. Its outcome comes in that thread.
+
+    Guarded by ``_lock``: ``_answered``.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        queue: Callable[[], Connection],
+        wait: Callable[..., Any],
+        on_reply: Callable[[Connection, Any], None],
+        on_error: Callable[[BaseException], None],
+        on_withdrawn: Callable[[], None],
+        is_orphan: Callable[[], bool],
+    ) -> None:
+        """Prepare a take.
+
+        Args:
+            client: whose connection it uses.
+            queue: queues the take, and returns the connection over which it is answered.
+            wait: returns the reply that comes over it, and calls `on_news` meanwhile.
+            on_reply: takes over the connection and the reply.
+            on_error: is told why there is none.
+            on_withdrawn: is called if the take was taken out of the queue.
+            is_orphan: tells whether nobody can wait for it any more. Then it leaves the queue, for those behind it.
+        """
+        self._client = client
+        self._queue = queue
+        self._work: Any = (wait, on_reply, on_error, on_withdrawn)
+        self._is_orphan = is_orphan
+        self._lock = threading.Lock()
+        self._answered = False
+        self._withdrawn = False
+        self._ended = Gate()
+        self.done = Gate()
+        """Open once nothing is left to do."""
+        self._connection: Connection | None = None
+        self._claims = [None]
+        """Who pops this has the connection: the thread, or who could not start it. One C call, so that both can try."""
+
+    def start(self) -> None:
+        """Queue the take and start the thread. If that is cut off, the thread may run nevertheless."""
+        try:
+            self._connection = self._queue()
+            Daemon(self._run, "take").start()
+        except BaseException:
+            if self._claim():
+                if self._connection is not None:
+                    self._client.give_up(self._connection)
+                self._on_detached()
+                self.done.set()
+            raise
+
+    def _claim(self) -> bool:
+        if self._claims:  # nothing is called between this and the pop
+            self._claims.pop()
+            return True
+        return False
+
+    def _run(self) -> None:
+        if not self._claim():
+            return
+        connection = self._connection
+        assert connection is not None
+        (wait, on_reply, on_error, on_withdrawn), self._work = self._work, None
+        try:
+            reply = wait(connection, on_news=self._on_news)
+        except BaseException as error:
+            self._on_detached()
+            connection.channel.close()
+            self.done.set()
+            on_error(error)
+            return
+        self._withdrawn = type(reply) is m.Withdrawn
+        self._on_detached()
+        try:
+            if self._withdrawn:
+                on_withdrawn()
+                self._client.check_in(connection)
+            else:
+                on_reply(connection, reply)
+        except BaseException as error:
+            self._client.give_up(connection)
+            on_error(error)
+        finally:
+            self.done.set()
+
+    def _on_news(self, kind: type) -> None:
+        if kind is m.Detached:
+            self._on_detached()
+        elif self._is_orphan():
+            self.withdraw(0)
+
+    def _on_detached(self) -> None:
+        """Let who cancels know what became of it."""
+        with self._lock:
+            self._answered = True
+        self._ended.set()
+
+    def withdraw(self, seconds: float = _WITHDRAW_SECONDS) -> bool:
+        """End the wait; False if the take has been answered, or is being."""
+        with self._lock:
+            if not self._answered and self._connection is not None:
+                try:
+                    self._connection.channel.send(encode(m.Cancel()))
+                except BrokenChannel:
+                    return False
+        self._ended.wait(seconds)
+        return self._withdrawn
+
+
+class Handover(Generic[T]):
+    """How a result gets from the thread of a take to a coroutine. It is delivered when the coroutine has it.
+
+    The thread waits until the coroutine has accepted or refused it, or can do neither because its loop is closed.
+    """
+
+    def __init__(self, client: Client, handle: int, loop: Any, arrived: Any) -> None:
+        self._client = client
+        self._handle = handle
+        self._loop = loop
+        self._arrived = arrived
+        self._decided = Gate()
+        self._accepted = False
+        self.job: WaitingTake | None = None
+
+    def offer(self, connection: Connection, result: T) -> None:
+        """Hand the result over, then give the connection back. In the take's thread.
+
+        Raises:
+            BrokenChannel: the coroutine did not accept it. The connection is the caller's still.
+        """
+        self._resolve((connection, result), None)
+        del result
+        while not self._decided.wait(_LOOK_UP_SECONDS):
+            if self._loop.is_closed():
+                break
+        if self._accepted:
+            # Any question: it is answered when the server has heard that the round arrived. That itself has no reply:
+            # the server would take the round back if it could not send one.
+            self._client.exchange(connection, m.Ask(self._handle, "closed"))
+        if not self._accepted:
+            raise BrokenChannel("nobody waits for the round any more")
+        self._client.check_in(connection)
+        self._client.handovers.discard(self)
+
+    def fail(self, error: BaseException) -> None:
+        """Hand an error over, once the server has the round again. In the take's thread."""
+        self._resolve(None, error)
+        self._client.handovers.discard(self)
+
+    def _resolve(self, result: Any, error: BaseException | None) -> None:
+        if not try_to_resolve(self._loop, self._arrived, result, error):
+            self._decided.set()
+
+    def settle(self) -> bool:
+        """Wait a moment until the server knows what has become of the result; False if that is not decided.
+
+        A coroutine whose loop has been closed refuses it.
+        """
+        if self.job is None:
+            return False
+        if not self._decided.is_open:
+            if not self._loop.is_closed():
+                return False
+            if not self.job.withdraw(_SETTLE_SECONDS):
+                self.refuse()
+        self.job.done.wait(_SETTLE_SECONDS)
+        return True  # or soon: nobody else is held up
+
+    def accept(self) -> None:
+        """Keep the result. In the coroutine."""
+        self._accepted = True
+        self._decided.set()
+
+    def refuse(self) -> None:
+        """Give the result back, whether it has arrived or not. In the coroutine."""
+        self._accepted = False
+        self._decided.set()

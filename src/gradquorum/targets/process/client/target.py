@@ -1,0 +1,378 @@
+"""The process target: a handle on a round that lives in a server."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import contextlib
+import functools
+import logging
+import os
+import threading
+import weakref
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar
+
+from msgspec.structs import astuple
+from numpy.typing import NDArray
+
+from gradquorum.core.errors import ClosedError, GradQuorumError, UnavailableError
+from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
+from gradquorum.core.inputs.validation import CheckedGradient
+from gradquorum.core.rounds.arrivals import ArrivalReport, QuorumFigures
+from gradquorum.core.system.background import background
+from gradquorum.core.system.memfd import map_private
+from gradquorum.core.values.receipts import ApplyReceipt
+from gradquorum.targets.codec import from_text, from_worker, to_text, to_worker
+from gradquorum.targets.futures import LongWait, TakeFuture, log_waiting, outcome_of
+from gradquorum.targets.interface import AbstractTarget, Merged, Terms
+from gradquorum.targets.process.client.apply import Sender
+from gradquorum.targets.process.client.connection import Connection
+from gradquorum.targets.process.client.session import Client, client_of
+from gradquorum.targets.process.client.take import Handover, WaitingTake
+from gradquorum.targets.process.protocol import messages as m
+from gradquorum.targets.process.protocol.channel import BrokenChannel
+from gradquorum.targets.process.protocol.codec import encode
+from gradquorum.targets.process.protocol.failures import to_error
+from gradquorum.targets.process.protocol.layout import arrays_of
+from gradquorum.targets.process.protocol.memory import as_bytes
+from gradquorum.targets.process.protocol.reentrancy import is_inside, log_discarded
+from gradquorum.targets.process.protocol.specs import from_spec, to_spec
+from gradquorum.targets.process.protocol.state import receive_state, send_state
+
+__all__ = ["ProcessTarget", "open_remote"]
+
+T = TypeVar("T")
+
+_logger = logging.getLogger("gradquorum")
+_CANCEL_SECONDS = 1.0
+"""How long a cancelled coroutine waits to hear that its take has ended."""
+
+
+def open_remote(address: str, shared_name: str, spec: RoundSpec | None, create: bool) -> ProcessTarget:
+    """Create a round in a server, or attach to the one of that name.
+
+    Args:
+        address: the server's.
+        shared_name: the round's.
+        spec: None to attach to whatever it is.
+        create: whether a round of that spec is made if there is none.
+
+    Raises:
+        ClosedError: the round may not be made and is not there.
+        UnavailableError: there is no server.
+        InvalidArgumentError: the round of that name was made from another spec, or there is none to attach to.
+    """
+    client = client_of(address)
+    message = m.Open(to_text(shared_name), None if spec is None else to_spec(spec), create)
+
+    def begin(connection: Connection) -> Any:
+        reply = client.exchange(connection, message)
+        if type(reply) is m.Failure:
+            return reply
+        target = ProcessTarget(client, shared_name, reply, spec or from_spec(reply.spec))
+        connection.channel.send(encode(m.Release(())))  # says that the handle has arrived: else the server closes it
+        return target
+
+    target: ProcessTarget = client.with_connection(begin)
+    return target
+
+
+class ProcessTarget(AbstractTarget):
+    """One handle on a round of a server."""
+
+    def __init__(self, client: Client, shared_name: str, opened: m.Opened, spec: RoundSpec) -> None:
+        self._client = client
+        self._handle = handle = opened.handle
+        self._closed = False
+        self.engine_name = from_text(opened.engine_name)
+        self.address = client.path
+        self.shared_name = shared_name
+        self.num_workers_found = opened.num_workers
+        self.spec = spec
+        self._members = tuple(spec.members.values())
+        self._sender = Sender(client, handle, spec)
+        weakref.finalize(self, client.drop, handle).atexit = False
+
+    def _check_open(self) -> None:
+        self._client.check()
+        if self._closed:
+            raise ClosedError("this handle has been closed; make a new accumulator or group to go on")
+
+    # Applies
+
+    def apply(self, gradients: CheckedGradient, terms: Terms) -> ApplyReceipt:
+        return self._sender.apply(gradients, terms)  # the server knows what is wrong first, also with a closed handle
+
+    def apply_plain(self, indices: Any, values: Any, terms: Terms) -> ApplyReceipt | None:
+        return self._sender.apply_plain(indices, values, terms)
+
+    # Takes. A round is delivered when the server hears that it arrived. It keeps the round for the next take after
+    # all if this process dies before it has read the answer, or if an exception leads to `retract` before the return.
+
+    def take(self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]) -> T:
+        self._check_open()
+        self._settle()
+        client = self._client
+        connection = client.check_out()
+        number = connection.begin_take()
+        try:
+            client.send(connection, m.Take(self._handle, number, num_required, timeout, exact, announce=False))
+            reply = self._receive(connection, num_required)
+            if type(reply) is m.Taken:
+                result = build(self._merged(connection, reply))
+                self._acknowledge(connection)
+                return result
+        except BaseException:
+            client.give_up(connection)
+            raise
+        client.check_in(connection)
+        raise to_error(reply)
+
+    def _receive(self, connection: Connection, num_required: int, on_news: Callable[[type], None] | None = None) -> Any:
+        """Return the reply to a take."""
+
+        def log(wait: LongWait) -> None:
+            log_waiting(lambda: self._client.call(m.Ask(self._handle, "figures")), num_required, wait)
+
+        try:
+            return self._client.receive(connection, log, on_news)
+        except BrokenChannel as error:
+            self._client.fail(error)
+
+    def _acknowledge(self, connection: Connection) -> None:
+        """Say that the round has arrived. If the server cannot be told, it has or will have the round again."""
+        try:
+            # Signals, and with them Ctrl-C, come to the main thread only.
+            final = threading.current_thread() is not threading.main_thread()
+            self._client.exchange(connection, m.Acknowledge(reply=True, final=final))
+        except UnavailableError as error:
+            connection.channel.close()
+            _logger.warning("a round has arrived, but its server may not know, and then it is taken again: %s", error)
+        else:
+            self._client.check_in(connection)
+
+    def _merged(self, connection: Connection, taken: m.Taken) -> Merged:
+        """Return a round that has arrived, its arrays where they arrived."""
+        memory: Any = taken.inline
+        if memory is None:
+            try:
+                descriptor = connection.channel.receive_descriptor()
+            except BrokenChannel as error:
+                self._client.fail(error)
+            try:
+                memory = map_private(descriptor, taken.num_bytes)
+            finally:
+                os.close(descriptor)
+        arrays = iter(arrays_of(as_bytes(memory), self._members, taken.parts, counts=True))
+        members = [
+            (next(arrays), next(arrays), next(arrays)) if isinstance(member, SparseSpec) else next(arrays)
+            for member in self._members
+        ]
+        workers = tuple(from_worker(worker) for worker in taken.workers)
+        return Merged(members, taken.num_gradients, taken.step, workers, taken.left_out)
+
+    def submit_take(
+        self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]
+    ) -> concurrent.futures.Future[T]:
+        def on_result(connection: Connection, result: T) -> None:
+            if not future.wait_until_handed_out():
+                raise BrokenChannel("nobody waits for the round any more")
+            self._acknowledge(connection)
+            future.set_result(result)
+
+        def on_error(error: BaseException) -> None:
+            future.set_exception(error)
+
+        job = self._waiting_take(num_required, timeout, exact, build, on_result, on_error, lambda: future.end())
+        future: TakeFuture[T] = TakeFuture(job.withdraw)
+        try:
+            job.start()
+            future.is_handed_out = True
+            return future
+        except BaseException:
+            future.is_handed_out = False
+            job.withdraw(_CANCEL_SECONDS)
+            raise
+
+    async def take_async(
+        self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]
+    ) -> T:
+        import asyncio
+
+        loop = asyncio.get_running_loop()
+        arrived: asyncio.Future[tuple[Connection, T]] = loop.create_future()
+        handover: Handover[T] = Handover(self._client, self._handle, loop, arrived)
+        job = self._waiting_take(
+            num_required, timeout, exact, build, handover.offer, handover.fail, is_orphan=loop.is_closed
+        )
+        handover.job = job
+        self._client.handovers.add(handover)
+        try:
+            job.start()
+            connection, result = await outcome_of(arrived)
+            self._client.send(connection, m.Acknowledge(reply=False, final=False))
+            handover.accept()
+            return result
+        except BaseException:
+            if job.withdraw(_CANCEL_SECONDS) or job.done.is_open:
+                self._client.handovers.discard(handover)
+            else:
+                handover.refuse()
+            raise
+
+    def _waiting_take(
+        self,
+        num_required: int,
+        timeout: float | None,
+        exact: bool,
+        build: Callable[[Merged], T],
+        on_result: Callable[[Connection, T], None],
+        on_error: Callable[[BaseException], None],
+        on_withdrawn: Callable[[], None] = lambda: None,
+        is_orphan: Callable[[], bool] = lambda: False,
+    ) -> WaitingTake:
+        """Return a take that waits in a thread, once it is started.
+
+        `on_result` gives the connection back. One of the three is called, in that thread.
+        """
+
+        def on_reply(connection: Connection, reply: Any) -> None:
+            if type(reply) is m.Taken:
+                on_result(connection, build(self._merged(connection, reply)))
+            else:
+                self._client.check_in(connection)
+                on_error(to_error(reply))
+
+        queue = functools.partial(self._queue, num_required, timeout, exact)
+        wait = functools.partial(self._receive, num_required=num_required)
+        return WaitingTake(self._client, queue, wait, on_reply, on_error, on_withdrawn, is_orphan)
+
+    def _queue(self, num_required: int, timeout: float | None, exact: bool) -> Connection:
+        """Put a take that nobody blocks on in the queue, and return the connection over which it is answered."""
+        self._check_open()
+        self._settle()
+        client = self._client
+        connection = client.check_out()
+        number = connection.begin_take()
+        try:
+            message = m.Take(self._handle, number, num_required, timeout, exact, announce=True)
+            reply = client.exchange(connection, message)
+        except BaseException:
+            client.give_up(connection)
+            raise
+        if type(reply) is m.Failure:
+            client.check_in(connection)
+            raise to_error(reply)
+        return connection
+
+    def _settle(self) -> None:
+        """Let the server know first what has become of the rounds that coroutines have taken or refused."""
+        for handover in tuple(self._client.handovers):
+            if handover.settle():
+                self._client.handovers.discard(handover)
+
+    # All the rest is the round's own
+
+    def _number(self, message: Any, *, outcome_known: bool = True) -> int:
+        """Make a request that is answered by a number."""
+        number: int = self._client.call(message, outcome_known=outcome_known).value
+        return number
+
+    def _ask(self, what: str) -> int:
+        return self._number(m.Ask(self._handle, what))
+
+    def num_accumulated(self) -> int:
+        return self._ask("num_accumulated")
+
+    @property
+    def global_step(self) -> int:
+        return self._ask("global_step")
+
+    def set_global_step(self, step: int) -> int:
+        return self._number(m.SetStep(self._handle, step), outcome_known=False)
+
+    @property
+    def published_step(self) -> int:
+        return self._ask("published_step")
+
+    def publish(self, step: int | None, *, only_raise: bool = False) -> int:
+        return self._number(m.Publish(self._handle, step, only_raise), outcome_known=False)
+
+    def wait_published(self, step: int, timeout: float | None) -> int:
+        return self._number(m.WaitPublished(self._handle, step, timeout))
+
+    def join(self, worker: int | str) -> bool:
+        return bool(self._number(m.Member(self._handle, "join", to_worker(worker))))
+
+    def leave(self, worker: int | str) -> None:
+        if is_inside(self._client.path):  # a finalizer, which must not wait here
+            background.jobs.put(functools.partial(self.leave, worker))
+            return
+        with contextlib.suppress(UnavailableError, ClosedError):  # then it has left already
+            self._number(m.Member(self._handle, "leave", to_worker(worker)))
+
+    def last_sequence(self, worker: int | str) -> int:
+        return self._number(m.Member(self._handle, "last_sequence", to_worker(worker)))
+
+    def num_accepted(self, worker: int | str) -> int:
+        return self._number(m.Member(self._handle, "num_accepted", to_worker(worker)))
+
+    @property
+    def num_workers(self) -> int:
+        return self._ask("num_workers")
+
+    @property
+    def num_undelivered(self) -> int:
+        self._settle()
+        return self._ask("num_undelivered")
+
+    @property
+    def num_deferred(self) -> int:
+        return self._ask("num_deferred")
+
+    def discard(self) -> int:
+        return self._number(m.Ask(self._handle, "discard"), outcome_known=False)
+
+    def observe(self, num_rounds: int | None) -> None:
+        self._number(m.Observe(self._handle, num_rounds))
+
+    def arrivals(self) -> ArrivalReport:
+        report = self._client.call(m.Ask(self._handle, "arrivals"))
+        return ArrivalReport(report.num_rounds, tuple(QuorumFigures(*astuple(quorum)) for quorum in report.quorums))
+
+    def state(self) -> dict[str, NDArray[Any]]:
+        self._check_open()
+        self._settle()
+        return receive_state(self._client, self._handle)
+
+    def load_state(self, state: Mapping[str, Any]) -> None:
+        self._check_open()
+        self._settle()
+        send_state(self._client, self._handle, self._sender, state)
+
+    def close(self, for_all: bool) -> int:
+        if self._closed:
+            return 0
+        if self._client.ended:
+            self._closed = True
+            return 0
+        if is_inside(self._client.path):  # a finalizer, which must not wait here
+            background.jobs.put(lambda: log_discarded(self._request_close(for_all)))
+            self._closed = True
+            return 0
+        count = self._request_close(for_all)
+        self._closed = True
+        return count
+
+    def _request_close(self, for_all: bool) -> int:
+        self._settle()
+        with contextlib.suppress(UnavailableError, ClosedError):  # then it has been closed already
+            return self._number(m.Close(self._handle, for_all))
+        return 0
+
+    @property
+    def closed(self) -> bool:
+        if not self._closed and not self._client.ended:
+            with contextlib.suppress(GradQuorumError):
+                self._closed = bool(self._ask("closed"))
+        return self._closed or self._client.was_closed

@@ -1,0 +1,410 @@
+"""Where a server is found: its socket, and the key beside it."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import glob
+import itertools
+import os
+import secrets
+import shlex
+import socket
+import stat
+import tempfile
+import time
+import weakref
+
+from gradquorum.core.errors import InvalidArgumentError, UnavailableError, no_descriptor
+from gradquorum.core.system.clock import monotonic
+
+__all__ = ["Address", "as_path", "check_key", "dial", "find_key", "is_of_program", "know_key", "known_key"]
+
+_KEY_SUFFIX = ".key"
+_KEY_BYTES = 32
+_MARK = b"gradquorum server\n"
+"""How keys begin that servers make: so they know the file of a dead one from any other."""
+_NAME = "server"
+"""Of a socket in a directory of its own."""
+_PREFIX = "gradquorum-"
+"""Of the names of such directories."""
+_DEAD_AFTER_SECONDS = 60.0
+"""A server that has just begun may not have locked its key file yet."""
+_MAX_KEY_BYTES = 4096
+_ROOT = 0
+_MAX_PATH_BYTES = 107
+"""Of a Unix socket on Linux."""
+_MAX_BACKLOG = 2**16 - 1
+"""Linux makes it as much as it allows (net.core.somaxconn)."""
+_DIAL_SECONDS = 30.0
+_REDIAL_SECONDS = 0.01
+
+_keys: dict[str, bytes] = {}
+"""Keys that the user gave, by path."""
+
+
+sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+"""All connected ones. A forked child closes them: the other side must see the end when the parent ends."""
+
+
+def _after_fork() -> None:
+    for sock in list(sockets):
+        sock.close()
+
+
+os.register_at_fork(after_in_child=_after_fork)
+
+
+def is_of_program(error: BaseException) -> bool:
+    """Tell whether a signal handler raised this to limit the time of a call. That of a system call has a number."""
+    return isinstance(error, TimeoutError) and error.errno is None
+
+
+def check_key(authkey: bytes | None) -> None:
+    """Check a key that the user gives.
+
+    Raises:
+        InvalidArgumentError: it is none.
+    """
+    if authkey is not None and (not isinstance(authkey, bytes) or not authkey):
+        got = "b''" if isinstance(authkey, bytes) else type(authkey).__name__  # never the key itself
+        raise InvalidArgumentError(f"authkey: expected bytes, at least one, or None; got {got}")
+
+
+def know_key(path: str, key: bytes | None) -> None:
+    """Remember the key of a server; None forgets it, and the file beside the socket counts."""
+    if key is None:
+        _keys.pop(path, None)
+    else:
+        _keys[path] = key
+
+
+def known_key(path: str) -> bytes | None:
+    """Return the key that the user gave for a server."""
+    return _keys.get(path)
+
+
+def find_key(path: str) -> bytes:
+    """Return the key of a server: what the user gave, else what lies beside the socket.
+
+    Raises:
+        UnavailableError: there is none for us.
+        ResourceExhaustedError: this process can open no more files.
+    """
+    return known_key(path) or _read_key(path)
+
+
+def as_path(address: str | os.PathLike[str]) -> str:
+    """Return the absolute path of a socket.
+
+    Raises:
+        InvalidArgumentError: there can be no socket of that path.
+    """
+    if not isinstance(address, (str, os.PathLike)) or isinstance(os.fspath(address), bytes):
+        raise InvalidArgumentError(f"address: expected a path, got {address!r}")
+    if "://" in os.fspath(address):
+        raise InvalidArgumentError(
+            f"address: expected the path of a Unix socket, got the URL {os.fspath(address)!r}: a server is for the "
+            "processes of its own machine; for several machines give target='ray'"
+        )
+    path = os.path.abspath(os.path.expanduser(address))
+    if len(os.fsencode(path)) + len(_KEY_SUFFIX) > _MAX_PATH_BYTES or "\0" in path:
+        raise InvalidArgumentError(
+            f"address: expected the path of a Unix socket, at most {_MAX_PATH_BYTES - len(_KEY_SUFFIX)} bytes, "
+            f"got {path!r}"
+        )
+    return path
+
+
+def _read_key(path: str) -> bytes:
+    """Return the key that lies beside a socket.
+
+    Raises:
+        UnavailableError: there is none for us.
+        ResourceExhaustedError: this process can open no more files.
+    """
+    try:
+        with open(path + _KEY_SUFFIX, "rb", opener=_open_at_once) as file:
+            owner = os.fstat(file.fileno()).st_uid
+            key = file.read(_MAX_KEY_BYTES)
+    except OSError as error:
+        if is_of_program(error):
+            raise
+        if error.errno in (errno.EMFILE, errno.ENFILE):  # says nothing of the server
+            raise no_descriptor("this process", error) from error
+        raise UnavailableError(f"no server at {path}, or not one for this user: {error}{_start_one(path)}") from error
+    if owner not in (os.geteuid(), _ROOT):
+        raise UnavailableError(
+            f"the server at {path} belongs to another user (number {owner}), who would get your gradients; if it is "
+            "the right one, call gradquorum.connect(address, authkey) with its key first"
+        )
+    if not key:
+        raise UnavailableError(
+            f"the server at {path} was given a key: call gradquorum.connect(address, authkey) first, or on the command "
+            "line give --authkey-file"
+        )
+    return key
+
+
+def _open_at_once(path: str, flags: int) -> int:
+    """Open a file as `open` does, but never wait, as one would for a pipe."""
+    return os.open(path, flags | os.O_NONBLOCK)
+
+
+def dial(path: str) -> socket.socket:
+    """Return a socket that is connected to a server.
+
+    Raises:
+        UnavailableError: nobody listens there, or whoever does has not accepted anybody for long.
+        ResourceExhaustedError: this process can open no more files.
+    """
+    until = monotonic() + _DIAL_SECONDS
+    try:
+        sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    except OSError as error:
+        if is_of_program(error):
+            raise
+        raise no_descriptor("this process", error) from error
+    sockets.add(sock)
+    try:
+        sock.setblocking(False)  # a blocking connect that a signal interrupts would seem to have succeeded
+        while True:
+            try:
+                sock.connect(path)
+                break
+            except BlockingIOError:  # the listener's queue is full
+                if monotonic() >= until:
+                    raise
+            time.sleep(_REDIAL_SECONDS)
+    except BaseException as error:
+        sock.close()
+        if isinstance(error, OSError) and not is_of_program(error):
+            raise UnavailableError(f"no server at {path}: {error}{_start_one(path)}") from error
+        raise
+    return sock
+
+
+def _start_one(path: str) -> str:
+    if os.path.isdir(path):
+        return "; this is a folder, and an address is the path of a socket in one"
+    folder = os.path.dirname(path)
+    if os.path.basename(folder).startswith(_PREFIX) and not os.path.exists(folder):  # one made for that server alone
+        return "; it has ended"
+    start = f"gradquorum serve --address {shlex.quote(path)}, or gradquorum.Server(...) in a program"
+    return f"; it has ended or was never started (to start one: {start})"
+
+
+class Address:
+    """The socket of one server, its key file, and its right to be there: a lock on the key file, for its lifetime.
+
+    The folder of the path is made, for this user only, if it is not there; it is left when the server ends.
+    """
+
+    def __init__(self, address: str | os.PathLike[str] | None, authkey: bytes | None) -> None:
+        check_key(authkey)
+        self._directory: str | None = None
+        if address is None:
+            self._directory = _make_directory()
+            address = os.path.join(self._directory, _NAME)
+        made: str | None = None
+        try:
+            self.path = as_path(address)
+            made = _make_folder(os.path.dirname(self.path))
+            self._pid = os.getpid()
+            self._lock = self._lock_key_file()
+            try:
+                self._check_free()
+                os.fchmod(self._lock, 0o600)
+                self.key = authkey or _MARK + secrets.token_bytes(_KEY_BYTES)
+                os.ftruncate(self._lock, 0)
+                if authkey is None:
+                    os.write(self._lock, self.key)
+                self.listener = self._listen()
+                know_key(self.path, authkey)
+            except BaseException:
+                if _is_key(self._lock):
+                    _unlink(self.path + _KEY_SUFFIX)
+                os.close(self._lock)
+                raise
+        except BaseException:
+            self._remove_directory()
+            if made is not None:
+                with contextlib.suppress(OSError):  # somebody has put something there meanwhile
+                    os.rmdir(made)
+            raise
+
+    def _lock_key_file(self) -> int:
+        name = self.path + _KEY_SUFFIX
+        while True:
+            try:
+                lock = os.open(name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+            except OSError as error:
+                raise InvalidArgumentError(
+                    f"address: expected a path in a folder where files can be made: {error}; give another path"
+                ) from error
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                with contextlib.suppress(FileNotFoundError):
+                    if os.path.samestat(os.fstat(lock), os.stat(name)):
+                        return lock
+            except BlockingIOError:
+                os.close(lock)
+                raise InvalidArgumentError(
+                    f"address: expected one that is free, but another server uses {self.path}"
+                ) from None
+            except BaseException as error:
+                os.close(lock)
+                if isinstance(error, OSError):
+                    raise InvalidArgumentError(f"address: cannot lock {name}: {error}") from error
+                raise
+            os.close(lock)  # a server that was just closed has removed it: make a new one
+
+    def _check_free(self) -> None:
+        """Refuse files that are not those of a dead server of this user. Nothing has been written so far."""
+        if not _is_key(self._lock):
+            raise InvalidArgumentError(
+                f"address: expected no file of others at {self.path}{_KEY_SUFFIX}, where the server's key goes; give "
+                "another path"
+            )
+        with contextlib.suppress(FileNotFoundError):
+            if not stat.S_ISSOCK(os.lstat(self.path).st_mode):
+                raise InvalidArgumentError(f"address: {self.path} exists already and is not a socket")
+            if _is_answered(self.path):  # whoever removed its key file did not stop it
+                raise InvalidArgumentError(
+                    f"address: expected one that is free, but another program listens at {self.path}"
+                )
+
+    def _listen(self) -> socket.socket:
+        _unlink(self.path)  # of a dead server: we hold the lock
+        listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        try:
+            listener.bind(self.path)
+            os.chmod(self.path, 0o600)  # nobody can connect before listen()
+            listener.listen(_MAX_BACKLOG)
+        except BaseException as error:
+            listener.close()
+            if isinstance(error, OSError):
+                raise InvalidArgumentError(f"address: cannot listen at {self.path}: {error}") from error
+            raise
+        return listener
+
+    def refresh(self) -> None:
+        """Keep the files from looking old: there are programs that tidy up folders for temporary files."""
+        for path in (self.path, self.path + _KEY_SUFFIX):
+            with contextlib.suppress(OSError):
+                os.utime(path)
+
+    @property
+    def is_foreign(self) -> bool:
+        """Whether this is a forked child of the process that the address belongs to."""
+        return os.getpid() != self._pid
+
+    def remove(self) -> None:
+        """Remove what is in the file system, then free the address. Does nothing in a forked child."""
+        if self.is_foreign or self._lock < 0:
+            return
+        know_key(self.path, None)
+        if self._is_there:
+            _unlink(self.path)
+            _unlink(self.path + _KEY_SUFFIX)
+        with contextlib.suppress(OSError):
+            self.listener.shutdown(socket.SHUT_RDWR)  # wakes who accepts
+        self.listener.close()
+        self._remove_directory()
+        with contextlib.suppress(OSError):
+            lock, self._lock = self._lock, -1  # the number will be another file's: see `forget`
+            os.close(lock)
+
+    @property
+    def _is_there(self) -> bool:
+        """Whether the files are ours. If somebody has removed them, another server may have the path by now."""
+        try:
+            return os.path.samestat(os.fstat(self._lock), os.stat(self.path + _KEY_SUFFIX))
+        except OSError:
+            return False
+
+    def forget(self) -> None:
+        """Close the descriptors in a forked child: the address belongs to the parent."""
+        self.listener.close()
+        with contextlib.suppress(OSError):
+            os.close(self._lock)
+
+    def _remove_directory(self) -> None:
+        if self._directory is not None:
+            _remove_place(self._directory)
+
+
+def _make_directory() -> str:
+    """Make a directory for a socket, in /tmp where the user's own folder (TMPDIR) has too long a path for one."""
+    _remove_dead_directories()
+    directory = tempfile.mkdtemp(prefix=_PREFIX)
+    try:
+        as_path(os.path.join(directory, _NAME))
+    except InvalidArgumentError:
+        os.rmdir(directory)
+        return tempfile.mkdtemp(prefix=_PREFIX, dir="/tmp")
+    return directory
+
+
+def _remove_dead_directories() -> None:
+    """Remove the directories of servers that were killed: nobody else would."""
+    folders = {tempfile.gettempdir(), "/tmp"}  # where `_make_directory` makes them
+    places = [glob.glob(os.path.join(glob.escape(folder), f"{_PREFIX}*", _NAME + _KEY_SUFFIX)) for folder in folders]
+    for name in itertools.chain(*places):
+        with (
+            contextlib.suppress(OSError),  # another user's, gone meanwhile, or locked: then its server lives
+            open(name, "rb", opener=_open_at_once) as file,
+        ):
+            is_old = time.time() - os.fstat(file.fileno()).st_mtime > _DEAD_AFTER_SECONDS
+            if is_old and _is_key(file.fileno()):
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                _remove_place(os.path.dirname(name))
+
+
+def _is_key(file: int) -> bool:
+    """Tell whether a file can be the key file of a server of this user: it is empty if the user gave the key."""
+    status = os.fstat(file)
+    is_ours = status.st_uid == os.geteuid() and stat.S_ISREG(status.st_mode)
+    return is_ours and os.pread(file, len(_MARK), 0) in (b"", _MARK)
+
+
+def _remove_place(directory: str) -> None:
+    """Remove a server's files, and their directory if nobody has put anything else there."""
+    socket_path = os.path.join(directory, _NAME)
+    _unlink(socket_path)
+    _unlink(socket_path + _KEY_SUFFIX)
+    with contextlib.suppress(OSError):
+        os.rmdir(directory)
+
+
+def _make_folder(folder: str) -> str | None:
+    """Make the folder of an address, for this user only; return None if it is there already."""
+    try:
+        os.mkdir(folder, 0o700)
+    except FileExistsError:
+        return None
+    except OSError as error:
+        raise InvalidArgumentError(
+            f"address: the folder {folder} is not there and cannot be made: {error.strerror}; make it first, with "
+            f"mkdir -p {shlex.quote(folder)}, or give another path"
+        ) from error
+    return folder
+
+
+def _is_answered(path: str) -> bool:
+    """Tell whether somebody listens at a socket."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
+        sock.setblocking(False)
+        try:
+            sock.connect(path)
+        except BlockingIOError:  # its queue is full
+            return True
+        except OSError:
+            return False
+        return True
+
+
+def _unlink(path: str) -> None:
+    with contextlib.suppress(OSError):
+        os.unlink(path)

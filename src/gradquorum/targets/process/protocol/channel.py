@@ -1,0 +1,316 @@
+"""The wire: whole messages of bytes over a Unix socket, with caps and deadlines, and descriptors from the server.
+
+A message is framed as `multiprocessing.connection` frames bytes, with whose handshake a conversation begins, by fewer
+steps of Python than it takes. What goes over the wire is never an object.
+
+Whoever writes to a side that has gone gets an error and no signal: a program that lets SIGPIPE end it, so that it can
+be piped into `head`, would die of another's death.
+
+Waits with a deadline are polls. The timeouts of a socket begin anew with each signal, such as a profiler's.
+"""
+
+from __future__ import annotations
+
+import array
+import contextlib
+import errno
+import fcntl
+import functools
+import os
+import select
+import socket
+import struct
+import termios
+import threading
+import time
+from collections.abc import Callable
+from multiprocessing import AuthenticationError, connection
+from typing import Any
+
+from gradquorum.core.errors import no_descriptor
+from gradquorum.core.system.clock import monotonic
+from gradquorum.targets.process.protocol.address import is_of_program, sockets
+from gradquorum.targets.process.protocol.messages import MAX_MESSAGE_BYTES
+
+__all__ = ["ANSWER_SECONDS", "AUTHENTICATE_SECONDS", "HEARTBEAT_SECONDS", "BrokenChannel", "Channel"]
+
+ANSWER_SECONDS = 30.0
+"""Whoever hears nothing for so long takes the other side for dead."""
+AUTHENTICATE_SECONDS = 2.0
+"""A server drops who has not proven its key by then."""
+HEARTBEAT_SECONDS = 5.0
+"""How often the server says that a reply is still to come."""
+_LENGTH = struct.Struct("!i")
+"""Before each message. A negative one would announce a message longer than anybody reads."""
+_READ_AHEAD_BYTES = 1 << 13
+"""Most messages are shorter: they come with their length in one system call."""
+_AT_ONCE = socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL
+_FIRST_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS = 0.001, 0.05
+
+
+def frame(message: bytes) -> bytes:
+    """Return a message as it goes over the wire."""
+    return _LENGTH.pack(len(message)) + message
+
+
+class BrokenChannel(Exception):
+    """The other side is gone, does not answer, or does not speak our language. Never leaves the package."""
+
+
+class _Words:
+    """A channel, as the handshake of `multiprocessing.connection` uses a connection."""
+
+    def __init__(self, channel: Channel) -> None:
+        self.send_bytes, self.recv_bytes = channel.send, channel.receive
+
+
+class Channel:
+    """One connection. One thread at a time receives; any may send."""
+
+    __slots__ = ("__weakref__", "_ahead", "_descriptor", "_lock", "_open_lock", "_poll", "_socket", "_timeout")
+
+    def __init__(self, sock: socket.socket, timeout: float | None = None) -> None:
+        """Take over a connected socket.
+
+        Args:
+            sock: closed with the channel.
+            timeout: seconds of silence after which a receive has failed; None waits without end.
+        """
+        sock.setblocking(True)
+        self._timeout = timeout
+        self._socket = sock
+        self._descriptor = sock.fileno()
+        """-1 once it is closed: no system call takes it for another file's."""
+        self._lock = threading.Lock()
+        """Held while a message is sent, which may take long, and while the descriptor is closed."""
+        self._open_lock = threading.Lock()
+        """Held while the descriptor is closed, or borrowed for a call that does not wait. Taken after `_lock`."""
+        self._poll: select.poll | None = None
+        self._ahead = b""
+        """What was read beyond the last message. Only the receiving thread touches it."""
+        sockets.add(sock)
+
+    def __del__(self) -> None:
+        if getattr(self, "_descriptor", -1) >= 0:  # else it was closed, or never made
+            self.forget()
+
+    def fileno(self) -> int:
+        return self._descriptor
+
+    def send(self, message: bytes, descriptor: int | None = None) -> None:
+        """Send one message and, right behind it, a descriptor.
+
+        Raises:
+            BrokenChannel: the other side is gone, or has not read for long.
+        """
+        try:
+            data = frame(message)
+            with self._lock:
+                self._write(data)
+                if descriptor is not None:
+                    rights = (socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", [descriptor]))
+                    self._wait_for_room()
+                    self._socket.sendmsg([b"\1"], [rights], _AT_ONCE)
+        except OSError as error:
+            raise _broken(error) from error
+
+    def _write(self, data: bytes | memoryview) -> None:
+        while True:
+            try:
+                written = self._socket.send(data, _AT_ONCE)
+            except BlockingIOError:
+                written = 0
+            if written == len(data):
+                return
+            data = memoryview(data)[written:]
+            self._wait_for_room()
+
+    def _wait_for_room(self) -> None:
+        poll = select.poll()
+        poll.register(self._descriptor, select.POLLOUT)
+        if not poll.poll(ANSWER_SECONDS * 1000) and not poll.poll(0):
+            raise BrokenChannel(f"nothing was read for {ANSWER_SECONDS:.0f} s")
+
+    def send_at_once(self, message: bytes, patience: float = 0.0) -> bool:
+        """Send a short message if there is room for it; False if the other side is gone.
+
+        It is left out, too, if another thread is sending for longer than `patience` seconds.
+        """
+        if not self._lock.acquire(timeout=patience):
+            return True
+        try:
+            self._socket.send(frame(message), _AT_ONCE)
+        except BlockingIOError:
+            return True
+        except OSError:
+            return False
+        finally:
+            self._lock.release()
+        return True
+
+    def is_left_unread(self) -> bool:
+        """Wait until the other side has read all that was sent; True if it closes without, as a killed process does.
+
+        For the receiving thread. False after `ANSWER_SECONDS`: who is only stopped may still read it.
+        """
+        until, pause = monotonic() + ANSWER_SECONDS, _FIRST_PAUSE_SECONDS
+        while self._has_unread() and monotonic() < until:  # no poll tells when that ends
+            if self.readable(pause) and self._has_unread():
+                time.sleep(pause)
+            pause = min(2 * pause, _LONGEST_PAUSE_SECONDS)
+        # Linux sets this before it drops what a closed socket has not read.
+        return self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNRESET
+
+    def _has_unread(self) -> bool:
+        return any(fcntl.ioctl(self._descriptor, termios.TIOCOUTQ, bytes(4)))
+
+    def sender(self, message: bytes) -> Callable[[], Any]:
+        """Return one C call that sends a short message if that needs no wait, whoever else is sending."""
+        return functools.partial(self._socket.send, frame(message), _AT_ONCE)
+
+    def receive(self, max_bytes: int = MAX_MESSAGE_BYTES, *, ahead: bool = False) -> bytes:
+        """Return the next message.
+
+        Args:
+            max_bytes: how long it may be.
+            ahead: read what has come behind it, too, which saves a system call. Not where a descriptor may follow: who
+                reads past one loses it.
+
+        Raises:
+            BrokenChannel: the other side is gone or silent for too long, or the message is too long.
+        """
+        try:
+            data = self._ahead or self._read_some(_READ_AHEAD_BYTES if ahead else _LENGTH.size)
+            if len(data) < _LENGTH.size:
+                data += self._read(_LENGTH.size - len(data))
+            (length,) = _LENGTH.unpack_from(data)
+            if 0 <= length <= max_bytes:
+                end = _LENGTH.size + length
+                if len(data) < end:
+                    data += self._read(end - len(data))
+                self._ahead = data[end:] if len(data) > end else b""
+                return data[_LENGTH.size : end]
+        except OSError as error:
+            raise _broken(error) from error
+        raise BrokenChannel(f"a message is too long: {length} bytes")
+
+    def _read(self, size: int) -> bytes:
+        parts = []
+        while size:
+            parts.append(self._read_some(size))
+            size -= len(parts[-1])
+        return b"".join(parts)
+
+    def _read_some(self, size: int) -> bytes:
+        self._wait_for_data()
+        data = os.read(self._descriptor, size)
+        if not data:
+            raise BrokenChannel("the connection was closed")
+        return data
+
+    def _wait_for_data(self) -> None:
+        """Wait for it if there is a timeout. Who is killed in a poll leaves it unread; a read would still take it."""
+        timeout = self._timeout
+        # Twice, as a signal handler may have used up the time.
+        if timeout is not None and self._descriptor >= 0 and not self._polls_in(timeout) and not self._polls_in(0):
+            raise BrokenChannel(f"no answer for {timeout:.0f} s")
+
+    def receive_descriptor(self) -> int:
+        """Return the descriptor that follows a message.
+
+        Raises:
+            BrokenChannel: there is none.
+            ResourceExhaustedError: this process can open no more files.
+        """
+        try:
+            self._wait_for_data()
+            size = socket.CMSG_LEN(array.array("i").itemsize)
+            byte, rights, _, _ = self._socket.recvmsg(1, size, socket.MSG_CMSG_CLOEXEC)
+        except OSError as error:
+            raise _broken(error) from error
+        if not byte:
+            raise BrokenChannel("the connection was closed")
+        if not rights:  # Linux has dropped it
+            raise no_descriptor("this process", OSError(errno.EMFILE, os.strerror(errno.EMFILE)))
+        number: int = array.array("i", rights[0][2])[0]
+        return number
+
+    def readable(self, seconds: float) -> bool:
+        """Wait until there is something to receive, be it the end; False if the seconds pass first."""
+        return bool(self._ahead) or self._polls_in(seconds)
+
+    def _polls_in(self, seconds: float) -> bool:
+        if self._poll is None:
+            self._poll = select.poll()
+            self._poll.register(self._descriptor, select.POLLIN)
+        return bool(self._poll.poll(seconds * 1000))
+
+    @property
+    def has_read_ahead(self) -> bool:
+        """Whether there is something to receive of which a poll of the descriptor does not tell."""
+        return bool(self._ahead)
+
+    @property
+    def closed(self) -> bool:
+        """Whether we have closed it."""
+        return self._descriptor < 0
+
+    @property
+    def at_end(self) -> bool:
+        """Whether the other side has closed and nothing is left to receive."""
+        if self._ahead:
+            return False
+        try:
+            with self._open_lock:
+                return not self._socket.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+        except BlockingIOError:
+            return False
+        except OSError:
+            return True
+
+    def demand_key(self, key: bytes) -> None:
+        """Let the other side prove that it knows the key, then prove that we do.
+
+        Raises:
+            BrokenChannel: it does not.
+        """
+        self._prove(key, connection.deliver_challenge, connection.answer_challenge)
+
+    def show_key(self, key: bytes) -> None:
+        """Do the same from the other side."""
+        self._prove(key, connection.answer_challenge, connection.deliver_challenge)
+
+    def _prove(self, key: bytes, *steps: Callable[[Any, bytes], None]) -> None:
+        words = _Words(self)
+        try:
+            for step in steps:
+                step(words, key)
+        except AuthenticationError as error:
+            raise BrokenChannel("the authentication key is not the right one") from error
+        except AssertionError as error:
+            raise _broken(error) from error
+
+    def shut_down(self, how: int = socket.SHUT_RDWR) -> None:
+        """End the conversation: whoever receives, here or there, sees the end."""
+        with self._open_lock, contextlib.suppress(OSError):
+            self._socket.shutdown(how)
+
+    def close(self) -> None:
+        """Close the descriptor. No other thread may be receiving."""
+        with self._lock, self._open_lock:
+            self.forget()
+
+    def forget(self) -> None:
+        """Close the descriptor in a forked child, where locks may be held for ever."""
+        self._descriptor = -1
+        try:  # noqa: SIM105 - as the interpreter ends, it may have cleared our imports
+            self._socket.close()
+        except OSError:
+            pass
+
+
+def _broken(error: BaseException) -> BrokenChannel:
+    """Return what an error of a conversation comes to; one that is the program's own is raised as it is."""
+    if is_of_program(error):
+        raise error
+    return BrokenChannel(str(error) or "the connection was closed")

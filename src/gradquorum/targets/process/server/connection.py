@@ -1,0 +1,241 @@
+"""The server's side of one connection: one thread that answers one request after the other."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import socket
+import threading
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from gradquorum.core.errors import ClosedError, GradQuorumError, UnavailableError
+from gradquorum.core.rounds.waiters import Deadline
+from gradquorum.core.system.background import background
+from gradquorum.core.system.clock import monotonic
+from gradquorum.targets.process.protocol.channel import AUTHENTICATE_SECONDS, HEARTBEAT_SECONDS, BrokenChannel, Channel
+from gradquorum.targets.process.protocol.codec import FROM_CLIENT, encode
+from gradquorum.targets.process.protocol.failures import to_failure
+from gradquorum.targets.process.protocol.messages import (
+    VERSION,
+    Apply,
+    Ask,
+    Failure,
+    Goodbye,
+    Heartbeat,
+    Hello,
+    Judged,
+    Lend,
+    LoadState,
+    Member,
+    Publish,
+    Reclaimed,
+    Release,
+    Retract,
+    SetStep,
+    Welcome,
+)
+from gradquorum.targets.process.server.buffers import Blocks
+from gradquorum.targets.process.server.handlers import ANSWERS
+from gradquorum.targets.process.server.take import Taking
+
+if TYPE_CHECKING:
+    from gradquorum.targets.process.server.service import Service
+
+__all__ = ["Link"]
+
+_RETRACT_SECONDS = 0.1
+"""How long after its acknowledgement a round can be given back, unless the client goes on before."""
+_STEPS = (SetStep, Publish, LoadState)
+"""After these, a discard and takes, a round that is kept is saved in any case: nothing of them is ever undone."""
+_CHANGES = (Apply, Member)
+"""Others that may change one."""
+_OFFERS = (Lend, Apply)
+_HEARTBEAT = encode(Heartbeat())
+
+_logger = logging.getLogger("gradquorum")
+
+
+class Link:
+    """One connection and the thread that serves it, which alone touches what is not said to be for others."""
+
+    def __init__(self, server: Service, channel: Channel) -> None:
+        self.server = server
+        self.channel = channel
+        self.session: Any = None
+        """The `Session`, from when the client has said hello."""
+        self.blocks = Blocks()
+        self.taking = Taking(channel)
+        self.thread = server.thread(self._run, "connection")
+        self.deadline: Deadline | None = None
+        """Of the apply that has asked for a block, until it offers the gradient."""
+        self.opened: int | None = None
+        """The handle that the last request opened. A client that has it says something more."""
+        self._is_anchor = False
+        """Whether the session lives as long as this connection."""
+        self._busy_since: float | None = None
+        """Since when a request waits for its reply. Read by the thread that sends heartbeats."""
+        self._beat_lock = threading.Lock()
+        """Held from that look until the heartbeat is sent."""
+        self._answering: type | None = None
+        """The kind of that request. Read by those who wait for room."""
+
+    # For other threads
+
+    def beat(self) -> None:
+        """Tell the client that its reply is still to come, if it has waited for a while."""
+        with self._beat_lock:
+            since = None if self._is_anchor else self._busy_since  # nobody waits for a reply there
+            if since is not None and monotonic() - since >= HEARTBEAT_SECONDS / 2:
+                self.channel.send_at_once(_HEARTBEAT)
+
+    @property
+    def is_offering(self) -> bool:
+        """Whether a gradient is on its way to a round, from when the client may write it until it is judged."""
+        return self.blocks.is_awaited or self._answering in _OFFERS
+
+    def finish(self) -> None:
+        """Let the thread end once it has sent its reply and, after a take, heard that it arrived.
+
+        One that still authenticates its client ends by itself, after it has said that the server is closed.
+        """
+        if self.session is not None and not self.taking.in_hand:
+            self.channel.shut_down(socket.SHUT_RD)
+
+    # The thread
+
+    def hand_over(self, reply: Any) -> None:
+        """Send a reply, and wait until the client has read it.
+
+        Raises:
+            BrokenChannel: it never will.
+        """
+        with self._beat_lock:  # a heartbeat behind the reply would stay unread
+            self._busy_since = None
+        self.channel.send(encode(reply))
+        if self.channel.is_left_unread():
+            raise BrokenChannel("the client has died")
+
+    def _run(self) -> None:
+        try:
+            if self._begin():
+                while (not self.server.closing or self.taking.in_hand) and self._answer():
+                    pass
+        except (BrokenChannel, msgspec.MsgspecError, ValueError):
+            pass  # it is gone, or does not speak our language
+        except Exception:
+            _logger.exception("a connection was closed because of an error in the server")
+        finally:
+            self._end()
+
+    def _begin(self) -> bool:
+        """Authenticate the client and add the connection to its session; False if there is none."""
+        background.start()
+        timer = background.call_at(monotonic() + AUTHENTICATE_SECONDS, self.channel.shut_down)
+        try:
+            self.channel.demand_key(self.server.key)
+            hello = FROM_CLIENT.decode(self.channel.receive())
+        finally:
+            background.cancel(timer)
+        if not isinstance(hello, Hello):
+            return False
+        if hello.version != VERSION:
+            error = GradQuorumError(f"the server speaks version {VERSION} of the protocol, the client {hello.version}")
+            self.channel.send(encode(to_failure(error)))
+            return False
+        try:
+            session = self.server.session(hello.session, self)
+        except ClosedError as error:
+            self.channel.send(encode(to_failure(error)))
+            return False
+        if session is None:
+            return False
+        self.session = session
+        self._is_anchor = hello.session is None
+        self.channel.send(encode(Welcome(VERSION, session.token)))
+        return True
+
+    def _answer(self) -> bool:
+        """Answer one request; False after a goodbye."""
+        final_at = self.taking.acknowledged_at + _RETRACT_SECONDS
+        if self.taking.acknowledged and not self.channel.readable(max(final_at - monotonic(), 0.0)):
+            self.taking.forget()
+        message = FROM_CLIENT.decode(self.channel.receive(ahead=True))
+        self._busy_since = monotonic()
+        kind = self._answering = type(message)
+        if kind is Goodbye:
+            self.session.orderly = True
+            return False
+        may_raise = kind is Ask and self._busy_since < final_at  # a signal handler may ask, then raise
+        # A release goes before whatever the client says next, and that decides.
+        if self.taking.acknowledged and kind not in (Retract, Release) and not may_raise:
+            self.taking.forget()
+        self.opened = None
+        reply = self._reply(message)
+        self._answering = None
+        del message
+        if type(reply) is Failure:  # what failed has died by now, and with it what it read
+            reply = msgspec.structs.replace(reply, freed=self.blocks.freed())
+        if type(reply) is tuple:
+            self._send(*reply)
+        elif reply is not None:
+            self.channel.send(encode(reply))
+        self._busy_since = None
+        return True
+
+    def _reply(self, message: Any) -> Any:
+        answer = ANSWERS.get(type(message))
+        if answer is None:
+            raise BrokenChannel("a second hello")
+        try:
+            reply = answer(self, message)
+            if self.server.keeps and type(reply) is not Reclaimed:
+                self._keep(message, reply)
+            return reply
+        except (GradQuorumError, MemoryError) as error:
+            return to_failure(error)
+        except (BrokenChannel, msgspec.MsgspecError, ValueError):
+            raise  # no way to go on with this client
+        except Exception as error:
+            _logger.exception("a request failed because of an error in the server")
+            return to_failure(error)
+
+    def _keep(self, message: Any, reply: Any) -> None:
+        """Save what the reply is about to say, if it must be.
+
+        Raises:
+            UnavailableError: it has happened, and could not be saved.
+        """
+        is_discard = isinstance(message, Ask) and message.what == "discard"
+        if isinstance(message, Ask) and not is_discard:
+            if self.server.keeps_each:
+                with contextlib.suppress(ClosedError):  # the client has gone; whoever sends the reply finds out
+                    self.session.get(message.handle)[0].try_to_save()  # nobody goes on from what these say
+        elif is_discard or isinstance(message, _STEPS) or (self.server.keeps_each and isinstance(message, _CHANGES)):
+            try:
+                self.session.get(message.handle)[0].save()
+            except BaseException as error:
+                if type(reply) is Judged:
+                    self.blocks.say_again(reply.freed, reply.reclaimed)
+                if not isinstance(error, GradQuorumError):
+                    raise
+                raise UnavailableError(f"{error}. The call took effect in memory only", outcome_known=False) from error
+
+    def _send(self, reply: Any, descriptor: int | None) -> None:
+        try:
+            self.channel.send(encode(reply), descriptor)
+        finally:
+            if descriptor is not None:
+                os.close(descriptor)
+
+    def _end(self) -> None:
+        self.taking.end()
+        self.blocks.end()
+        self.server.remove_link(self)
+        if self.opened is not None:
+            self.session.undo_open(self.opened)
+        if self._is_anchor:
+            self.server.end_session(self.session)
+        self.channel.close()

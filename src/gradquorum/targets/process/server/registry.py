@@ -1,0 +1,324 @@
+"""The rounds of a server, by name: who has a handle on each, and who keeps which worker alive."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import os
+import threading
+import weakref
+from queue import Empty, SimpleQueue
+from typing import Any
+
+from gradquorum.core.errors import ClosedError, GradQuorumError, InvalidArgumentError
+from gradquorum.core.host.compaction import Compactor
+from gradquorum.core.host.host import RoundHost
+from gradquorum.core.host.reducers import make_reducers
+from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
+from gradquorum.core.rounds.membership import Worker
+from gradquorum.core.rounds.waiters import Handle, RLock
+from gradquorum.core.system.background import background
+from gradquorum.core.system.clock import monotonic
+from gradquorum.targets.interface import PRIVATE
+from gradquorum.targets.local import LocalTarget
+from gradquorum.targets.process.protocol.reentrancy import is_inside, log_discarded
+from gradquorum.targets.process.server.checkpoints import Checkpoints, RoundFile
+
+__all__ = ["HostedRound", "HostedTarget", "Rounds"]
+
+_FAILURE_SECONDS = 60.0
+"""How often a round is logged that still cannot be saved."""
+_DISCARDED = "%d gradients were discarded: the round %s ended with its last handle, which nobody had closed"
+
+_logger = logging.getLogger("gradquorum")
+
+
+class HostedRound:
+    """A round of the server.
+
+    Guarded by the lock of `Rounds`: ``handles``, ``maker``, ``has_lost_client``, ``closed`` and ``leases``.
+    """
+
+    def __init__(self, shared_name: str, spec: RoundSpec, file: RoundFile | None = None) -> None:
+        self.shared_name = shared_name
+        self.spec = spec
+        self.file = file
+        """Where it is kept beyond its handles and the server, if it is."""
+        cores = len(os.sched_getaffinity(0))
+        reducers = make_reducers(spec, num_threads=max(cores // 2, 1))  # the other cores are the workers'
+        self.host = RoundHost(spec, compactor=Compactor(spec, reducers, merges_late=True))
+        self.round = self.host.round
+        self.members = tuple(spec.members.values())
+        self.names = tuple(spec.members)
+        options = spec.options
+        is_sparse = len(spec.members) == 1 and isinstance(self.members[0], SparseSpec)
+        self.is_plain = is_sparse and options.on_full != "block"
+        """Whether `RoundHost.apply_plain` may do: nothing waits."""
+        self.needs_worker = options.needs_worker
+        self.weight_dtypes = tuple(dtype for dtype in spec.weight_dtypes() if dtype is not None)
+        keeper = self.round.open()
+        assert keeper is not None
+        self.keeper = keeper
+        """The server's own handle: the round outlives clients that die."""
+        self.handles: set[Handle] = set()
+        """Open ones of clients; that of a dead client counts no more."""
+        self.maker: Handle | None = None
+        """That of the client for which the round was made."""
+        self.has_lost_client = False
+        """Whether a process has died that had a handle."""
+        self.closed = False
+        self._log_failure_at: float | None = None
+        """When to log the next failure to save the round; None if the last time went well."""
+        self.leases: dict[Worker, set[Any]] = {}
+        """The sessions over which each worker has joined: it leaves when the last of them ends."""
+
+        if file is not None and file.exists:
+            file.restore(self.host, keeper)
+
+    def save(self) -> bool:
+        """Save the round if it has changed; False if it is not kept.
+
+        Raises:
+            GradQuorumError: it could not be saved.
+        """
+        if self.file is None:
+            return False
+        try:
+            self.file.save(self.host, self.keeper)
+        except GradQuorumError:
+            raise
+        except Exception as error:  # whatever it is, the round is as good as before
+            raise GradQuorumError(f"the round {self.shared_name!r} could not be saved: {error}") from error
+        return True
+
+    def try_to_save(self) -> bool:
+        """Save the round; False, and a line in the log, if that fails. Of many failures in a row, one a minute."""
+        try:
+            is_saved = self.save()
+        except ClosedError:  # meanwhile: nothing is left of it
+            return False
+        except GradQuorumError as error:
+            if monotonic() >= (self._log_failure_at or 0.0):
+                _logger.error("%s", error)
+                self._log_failure_at = monotonic() + _FAILURE_SECONDS
+            return False
+        if self._log_failure_at is not None:
+            self._log_failure_at = None
+            _logger.warning("the round %r can be saved again", self.shared_name)
+        return is_saved
+
+
+class Rounds:
+    """All rounds of a server. Guarded by ``_lock``: all that is assigned outside `__init__`."""
+
+    def __init__(self, checkpoints: Checkpoints | None = None) -> None:
+        self._checkpoints = checkpoints
+        self._lock: RLock = threading.RLock()
+        self._rounds: dict[str, HostedRound] = {}
+        self._closed = False
+        self.dropped: SimpleQueue[tuple[HostedRound, Handle]] = SimpleQueue()
+        """Handles that nobody can use any more. To put one here is one C call."""
+
+    def open(self, shared_name: str, spec: RoundSpec | None, *, create: bool = True) -> tuple[HostedRound, Handle]:
+        """Return a new handle on the round of that name, and make the round if it is not there and may be made.
+
+        Raises:
+            InvalidArgumentError: it was made from another spec, or there is none and no spec was given.
+            GradQuorumError: it has a checkpoint that cannot be read.
+            ClosedError: the server has been closed, or the round is not there and may not be made.
+        """
+        with self._lock:
+            self._close_dropped()
+            if self._closed:
+                raise ClosedError("the server has been closed")
+            hosted = self._rounds.get(shared_name)
+            is_new = hosted is None or hosted.keeper.closed  # the latter if Ctrl-C has cut its close off
+            if hosted is None or is_new:
+                hosted = self._rounds[shared_name] = self._new(shared_name, spec, create)
+            elif spec is not None:
+                hosted.spec.check_same(shared_name, spec)
+            handle = hosted.round.open()
+            assert handle is not None
+            if is_new:
+                hosted.maker = handle
+            hosted.handles.add(handle)
+            return hosted, handle
+
+    def _new(self, shared_name: str, spec: RoundSpec | None, create: bool) -> HostedRound:
+        """Return a round that is not here yet, from its file if `restore_all` could not read that."""
+        file = None if self._checkpoints is None else self._checkpoints.file_of(shared_name)
+        is_kept = file is not None and file.exists
+        if spec is None:
+            if file is None or not is_kept:
+                raise InvalidArgumentError(
+                    f"shared_name {shared_name!r}: expected one that is in use, and this server has no such round; "
+                    "make it first and keep it: a round ends with its last accumulator or group"
+                )
+            spec = file.spec()
+        if not create and not is_kept:
+            raise ClosedError(
+                f"the round {shared_name!r} has been closed, or was never at this server; make a new "
+                "accumulator or group of that name to go on"
+            )
+        return HostedRound(shared_name, spec, file)
+
+    def restore_all(self) -> None:
+        """Make the rounds that are kept. A file that cannot be used is logged, and tried again when somebody comes."""
+        if self._checkpoints is None:
+            return
+        with self._lock:
+            for shared_name, file in self._checkpoints.kept():
+                try:
+                    self._rounds[shared_name] = HostedRound(shared_name, file.spec(), file)
+                except GradQuorumError as error:
+                    _logger.error("the round %r is not restored: %s", shared_name, error)
+
+    def close(self, hosted: HostedRound, handle: Handle, *, for_all: bool = False) -> int:
+        """Close a handle, and with the last one the round; return how many gradients that discarded."""
+        # A server that ends keeps its rounds, whatever those do whose takes it cancels.
+        file = hosted.file if for_all and not self._closed and handle in hosted.handles else None
+        if file is not None:
+            file.remove()  # without the lock: a large round may just be written, and the others go on
+        with self._lock:
+            self._close_dropped()
+            if file is not None and not hosted.closed:
+                hosted.handles.add(handle)  # lost or closed meanwhile, perhaps; but without its file the round must end
+            return self._close(hosted, handle, for_all=for_all)
+
+    def _close(self, hosted: HostedRound, handle: Handle, *, for_all: bool = False) -> int:
+        if hosted.closed or handle not in hosted.handles:
+            return 0
+        count = hosted.round.close(handle, for_all=for_all)
+        if for_all or (hosted.handles == {handle} and hosted.file is None):
+            count += hosted.round.close(hosted.keeper, for_all=for_all)
+            hosted.closed = True
+            if self._rounds.get(hosted.shared_name) is hosted:
+                del self._rounds[hosted.shared_name]
+        hosted.handles.discard(handle)  # last: a close that Ctrl-C has cut off is finished by the next one
+        return count
+
+    def _close_dropped(self) -> None:
+        with contextlib.suppress(Empty):
+            while True:
+                self._release(*self.dropped.get_nowait())
+
+    def release(self, hosted: HostedRound, handle: Handle) -> None:
+        """Close a handle that was dropped, or whose process has ended: nobody hears what that discards."""
+        with self._lock:
+            self._close_dropped()
+            self._release(hosted, handle)
+
+    def _release(self, hosted: HostedRound, handle: Handle) -> None:
+        if hosted.has_lost_client and (hosted.round.num_in_flight or hosted.round.num_undelivered):
+            self.lose(hosted, handle)  # a killed taker's round waits for its successor
+        elif count := self._close(hosted, handle):
+            name = "without a name" if hosted.shared_name.startswith(PRIVATE) else repr(hosted.shared_name)
+            log = functools.partial(_logger.warning, _DISCARDED, count, name)
+            background.jobs.put(log)  # not under the lock
+
+    def lose(self, hosted: HostedRound, handle: Handle) -> None:
+        """Close the handle of a client that died. The round stays, for those who come after it, if it has a name."""
+        with self._lock:
+            if hosted.handles == {handle} and hosted.shared_name.startswith(PRIVATE):
+                self._close(hosted, handle)
+                return
+            hosted.has_lost_client = True
+            hosted.round.close(handle)
+            hosted.handles.discard(handle)
+
+    def undo_open(self, hosted: HostedRound, handle: Handle) -> None:
+        """Close a handle of which its client never heard. A round that was there before stays."""
+        with self._lock:
+            if hosted.maker is handle:
+                self._close(hosted, handle)
+            else:
+                self.lose(hosted, handle)
+
+    def lease(self, hosted: HostedRound, worker: Worker, session: object) -> bool:
+        """Keep a worker alive as long as a session; return whether another session does so, too."""
+        with self._lock:
+            sessions = hosted.leases.setdefault(worker, set())
+            sessions.add(session)
+            return len(sessions) > 1
+
+    def end_lease(self, hosted: HostedRound, worker: Worker, session: object) -> None:
+        """End the lease of a session; with the last one the worker leaves."""
+        with self._lock:
+            sessions = hosted.leases.get(worker, set())
+            sessions.discard(session)
+            if not sessions:
+                hosted.leases.pop(worker, None)
+                hosted.round.leave(worker)
+
+    def all(self) -> list[HostedRound]:
+        """Return the rounds, without those whose last handle was dropped."""
+        with self._lock:
+            self._close_dropped()
+            return list(self._rounds.values())
+
+    @property
+    def versions(self) -> list[int]:
+        """Change whenever what the rounds hold does."""
+        return [hosted.round.version for hosted in self.all()]
+
+    @property
+    def is_entered(self) -> bool:
+        """Whether this thread is in a call on the rounds, which a signal handler or finalizer has interrupted."""
+        return self._lock._is_owned() or any(hosted.round.is_entered for hosted in list(self._rounds.values()))
+
+    def close_all(self) -> None:
+        """Close all handles, for good. What the rounds hold stays until `discard_all`."""
+        with self._lock:
+            self._closed = True
+            for hosted in self._rounds.values():
+                hosted.closed = True
+                hosted.round.close_others(hosted.keeper)
+
+    @property
+    def num_in_flight(self) -> int:
+        """The rounds that takes are about to deliver."""
+        return sum(hosted.round.num_in_flight for hosted in self.all())
+
+    def discard_all(self) -> tuple[int, GradQuorumError | None]:
+        """Save the rounds that are kept, and close all.
+
+        Returns:
+            How many gradients of others that discarded, and why a round could not be saved, if that was so.
+        """
+        count, error = 0, None
+        for name, hosted in list(self._rounds.items()):
+            try:
+                is_saved = hosted.save()
+            except ClosedError:  # meanwhile: nothing is left of it
+                is_saved = False
+            except GradQuorumError as reason:
+                _logger.error("%s", reason)
+                is_saved, error = False, error or reason
+            discarded = hosted.round.close(hosted.keeper, for_all=True)
+            count += 0 if is_saved else discarded
+            self._rounds.pop(name, None)  # last: what Ctrl-C has cut off is finished by the next call
+        return count, error
+
+
+class HostedTarget(LocalTarget):
+    """A handle that the server's own process has on a round of its server."""
+
+    def __init__(self, rounds: Rounds, shared_name: str, spec: RoundSpec | None, address: str) -> None:
+        hosted, handle = rounds.open(shared_name, spec)
+        super().__init__(hosted.host, handle)
+        self.address = address
+        self.shared_name = shared_name
+        self.spec = hosted.spec
+        self._rounds, self._hosted = rounds, hosted
+        weakref.finalize(self, rounds.dropped.put, (hosted, handle)).atexit = False
+
+    def close(self, for_all: bool) -> int:
+        if self._is_foreign and not for_all:
+            return 0
+        self._checked_host()
+        close = functools.partial(self._rounds.close, self._hosted, self._handle, for_all=for_all)
+        if is_inside(self.address):  # a finalizer or signal handler: this thread may hold a lock, also that of a file
+            background.jobs.put(lambda: log_discarded(close()))
+            return 0
+        return close()

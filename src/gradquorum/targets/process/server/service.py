@@ -1,0 +1,315 @@
+"""What a `gradquorum.Server` does: it hosts rounds by name for the processes of this machine."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import functools
+import os
+import secrets
+import socket
+import threading
+import time
+import weakref
+from collections.abc import Callable
+from multiprocessing import util
+
+from gradquorum.core.errors import ClosedError, InvalidArgumentError
+from gradquorum.core.inputs.specs import RoundSpec
+from gradquorum.core.system.background import background
+from gradquorum.core.system.clock import monotonic
+from gradquorum.core.system.gate import Gate
+from gradquorum.core.system.threads import Daemon, after_other_threads
+from gradquorum.targets.process.protocol import reentrancy as reentry
+from gradquorum.targets.process.protocol.address import Address
+from gradquorum.targets.process.protocol.channel import HEARTBEAT_SECONDS, Channel
+from gradquorum.targets.process.protocol.memory import SharedMemory
+from gradquorum.targets.process.server.budget import Room
+from gradquorum.targets.process.server.buffers import Blocks
+from gradquorum.targets.process.server.checkpoints import Checkpoints
+from gradquorum.targets.process.server.connection import Link
+from gradquorum.targets.process.server.registry import HostedTarget, Rounds
+from gradquorum.targets.process.server.sessions import Session
+
+__all__ = ["Service"]
+
+_NO_DESCRIPTOR_SECONDS = 0.1
+_QUIET_SECONDS = 0.001
+_CLOSE_SECONDS = 5.0
+"""How long those who are about to receive a round may take to acknowledge it."""
+_REFRESH_SECONDS = 3600.0
+_SAVE_REST_SECONDS = 1.0
+"""Where each change is saved: how often to save those that no call waits for, such as a delivery or a death."""
+
+_services: weakref.WeakSet[Service] = weakref.WeakSet()
+
+
+def _after_fork() -> None:
+    for service in list(_services):
+        service._forget()
+    _services.clear()
+    reentry.forget_all()
+
+
+os.register_at_fork(after_in_child=_after_fork)
+
+
+class Service:
+    """The rounds, the connections and the threads of a server. Arguments are those of `gradquorum.Server`, checked.
+
+    Guarded by ``_lock``: ``_links``, ``_left``, ``_sessions`` and ``closing`` (may be read without). Who closes lets go
+    of ``_checkpoints``. Nothing else but ``_threads`` and ``_is_being_closed`` changes after `__init__`.
+    """
+
+    def __init__(
+        self,
+        address: str | os.PathLike[str] | None,
+        authkey: bytes | None,
+        max_bytes: int | None,
+        checkpoint: str | os.PathLike[str] | None,
+        checkpoint_every: float,
+    ) -> None:
+        self.room = Room(self, max_bytes)
+        self.keeps = checkpoint is not None
+        """Whether rounds are saved."""
+        self.keeps_each = checkpoint is not None and checkpoint_every == 0
+        """Whether each change is saved before the client hears of it."""
+        self._save_every = checkpoint_every or _SAVE_REST_SECONDS
+        self.memory = SharedMemory()
+        self._ended = Gate()
+        self._lock = threading.RLock()  # a signal handler may close what its thread is closing
+        self._links: set[Link] = set()
+        self._left: list[Blocks] = []
+        """Of connections that have ended: those that rounds still held then."""
+        self._sessions: dict[bytes, Session] = {}
+        self._threads: set[int] = set()
+        """The numbers of those of the server. `add` and `discard` need no lock."""
+        self.closing = False
+        """Whether it has been closed."""
+        self._is_being_closed = False
+        self._checkpoints = None if checkpoint is None else Checkpoints(checkpoint)
+        try:
+            _services.add(self)
+            self.rounds = Rounds(self._checkpoints)
+            self.rounds.restore_all()
+            self._place = Address(address, authkey)
+        except BaseException:
+            self._end_checkpoints()
+            raise
+        try:
+            self._finalizer = util.Finalize(None, after_other_threads, (self.close,), exitpriority=1)
+            reentry.remember(self.address, self._is_inside)
+            works = [(self._accept, "accept"), (self._keep_pace, "heartbeat")]
+            if self._checkpoints is not None:
+                works.append((self._save_often, "checkpoint"))
+            for work, name in works:
+                self.thread(work, name).start()
+            background.start()
+        except BaseException:
+            self.close()
+            raise
+
+    @property
+    def address(self) -> str:
+        """The absolute path of the socket."""
+        return self._place.path
+
+    def close(self) -> int:
+        """Close it, as `gradquorum.Server.close` does. What Ctrl-C cuts off the next call finishes, or the exit."""
+        if self._place.is_foreign:
+            return 0
+        if self._is_being_closed:  # by another thread, or by this one, which a signal handler has interrupted
+            return 0
+        try:
+            self._is_being_closed = True  # nothing is called between the look and this
+            return self._close()
+        finally:
+            self._is_being_closed = False
+
+    def _close(self) -> int:
+        with self._lock:
+            # Before any conversation ends: who then finds its connection or the socket gone knows that all is well.
+            for session in () if self.closing else self._sessions.values():
+                session.say_bye()
+            self.closing = True
+        try:
+            self._end_conversations()
+        finally:  # also after Ctrl-C
+            count, error = self.rounds.discard_all()
+            self._ended.set()
+            reentry.forget(self.address, self._is_inside)
+            self._end_checkpoints()
+            with contextlib.suppress(AttributeError):
+                self._finalizer.cancel()
+        if error is not None:
+            raise error
+        return count
+
+    def _end_conversations(self) -> None:
+        """Let nobody begin anything new, and wait a while for what is on its way."""
+        self._place.remove()
+        self.rounds.close_all()
+        for link in self.links():
+            link.finish()
+        deadline = monotonic() + _CLOSE_SECONDS
+        for link in self.links():
+            link.thread.join(max(deadline - monotonic(), 0.0))
+        for link in self.links():
+            link.channel.shut_down()
+            link.thread.join(1.0)
+        while self.rounds.num_in_flight and monotonic() < deadline:  # to threads of this process
+            time.sleep(_QUIET_SECONDS)
+
+    @property
+    def key(self) -> bytes:
+        """What clients must know."""
+        return self._place.key
+
+    def open(self, spec: RoundSpec | None, shared_name: str) -> HostedTarget:
+        """Return a handle of this process."""
+        if self._place.is_foreign:
+            raise InvalidArgumentError("target: this server belongs to the parent process; use its address")
+        return HostedTarget(self.rounds, shared_name, spec, self.address)
+
+    @property
+    def held_bytes(self) -> int:
+        """Shared memory, and what the rounds hold outside of it."""
+        gradients = sum(link.taking.settling_bytes for link in self.links())
+        gradients += sum(hosted.round.held_bytes for hosted in self.rounds.all())
+        with self._lock:
+            blocks = [*(link.blocks for link in self._links), *self._left]
+        lent = sum(each.lent_bytes for each in blocks)  # after the rounds: what they get meanwhile must not count twice
+        return self.memory.num_bytes + max(gradients - lent, 0)
+
+    def reclaim(self) -> None:
+        """Give the system back the memory of gradients that have been merged."""
+        for link in self.links():
+            link.blocks.reclaim()
+
+    def recall(self) -> None:
+        """Give the system back the memory that clients keep for gradients to come."""
+        for link in self.links():
+            link.blocks.recall()
+
+    @property
+    def settling_since(self) -> float:
+        """When the oldest of the rounds arrived that may still be given back; infinite if there is none."""
+        takes = (link.taking for link in self.links())
+        return min((taking.acknowledged_at for taking in takes if taking.acknowledged), default=float("inf"))
+
+    def wait(self, seconds: float) -> None:
+        """Wait, or until the server is closed."""
+        self._ended.wait(seconds)
+
+    def session(self, token: bytes | None, link: Link) -> Session | None:
+        """Return a new session for None, that of a token, or None if it has ended.
+
+        Raises:
+            ClosedError: the server has been closed.
+        """
+        with self._lock:
+            if self.closing:
+                raise ClosedError("the server has been closed")
+            if token is None:
+                session = Session(self.rounds, secrets.token_bytes(16), link.channel)
+                self._sessions[session.token] = session
+                return session
+            return self._sessions.get(token)
+
+    def end_session(self, session: Session) -> None:
+        """End a session, and its other connections with it."""
+        with self._lock:
+            self._sessions.pop(session.token, None)
+            # While closing, each still sends its reply; then it ends by itself.
+            closing = self.closing
+            links = [] if closing else [link for link in self._links if link.session is session]
+        session.end(leaves=not closing)
+        for link in links:
+            link.channel.shut_down()
+
+    def remove_link(self, link: Link) -> None:
+        """Forget a connection that has ended."""
+        with self._lock:
+            self._links.discard(link)
+            self._left = [blocks for blocks in (*self._left, link.blocks) if blocks.lent_bytes]
+
+    # Threads
+
+    def thread(self, work: Callable[[], None], name: str) -> Daemon:
+        """Return a thread of the server, not started."""
+        return Daemon(functools.partial(self._run, work), name)
+
+    def _run(self, work: Callable[[], None]) -> None:
+        number = threading.get_ident()
+        self._threads.add(number)
+        try:
+            work()
+        finally:
+            self._threads.discard(number)
+
+    def _is_inside(self) -> bool:
+        """Whether this thread is one of the server's or in a call on its rounds, interrupted by whoever asks."""
+        return threading.get_ident() in self._threads or self.rounds.is_entered
+
+    def links(self) -> list[Link]:
+        """Return the connections."""
+        with self._lock:
+            return list(self._links)
+
+    def _accept(self) -> None:
+        while True:
+            try:
+                sock, _ = self._place.listener.accept()
+            except OSError as error:
+                if self.closing or error.errno in (errno.EINVAL, errno.EBADF):
+                    return
+                if error.errno != errno.ECONNABORTED:  # no descriptors, no memory: others may free some
+                    self._ended.wait(_NO_DESCRIPTOR_SECONDS)
+                continue
+            self._welcome(sock)
+
+    def _welcome(self, sock: socket.socket) -> None:
+        channel = Channel(sock)
+        link = Link(self, channel)
+        with self._lock:
+            if not self.closing:
+                self._links.add(link)
+                with contextlib.suppress(RuntimeError):  # no more threads to be had
+                    link.thread.start()
+                    return
+                self._links.discard(link)
+        channel.close()
+
+    def _keep_pace(self) -> None:
+        """Tell those who have waited for a while that their reply is still to come."""
+        refresh_at = 0.0
+        while not self._ended.wait(HEARTBEAT_SECONDS):
+            for link in self.links():
+                link.beat()
+            if monotonic() >= refresh_at:
+                self._place.refresh()
+                checkpoints = self._checkpoints  # who closes lets go of them
+                if checkpoints is not None:
+                    checkpoints.refresh()
+                refresh_at = monotonic() + _REFRESH_SECONDS
+
+    def _save_often(self) -> None:
+        """Save the rounds that have changed, again and again."""
+        while not self._ended.wait(self._save_every):
+            for hosted in self.rounds.all():
+                hosted.try_to_save()
+
+    def _end_checkpoints(self) -> None:
+        if self._checkpoints is not None:
+            self._checkpoints.close()
+            self._checkpoints = None
+
+    def _forget(self) -> None:
+        """Close in a forked child what belongs to the parent."""
+        self.closing = True
+        self._end_checkpoints()
+        place: Address | None = getattr(self, "_place", None)  # there is none yet if it was being made
+        if place is not None:
+            place.forget()
+        for link in list(self._links):
+            link.channel.forget()

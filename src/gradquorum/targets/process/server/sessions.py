@@ -1,0 +1,119 @@
+"""What the server knows of one client process: its handles, and the workers that are live over it."""
+
+from __future__ import annotations
+
+import itertools
+import threading
+
+from gradquorum.core.errors import ClosedError
+from gradquorum.core.rounds.membership import Worker
+from gradquorum.core.rounds.waiters import Handle
+from gradquorum.targets.process.protocol.channel import Channel
+from gradquorum.targets.process.protocol.codec import encode
+from gradquorum.targets.process.protocol.messages import Bye
+from gradquorum.targets.process.server.registry import HostedRound, Rounds
+
+__all__ = ["Session"]
+
+_BYE_SECONDS = 0.5
+"""How long a farewell waits for a message that is being sent. Its client may never read that."""
+
+
+class Session:
+    """One client process. It lives as long as the connection that began it, which the process uses for nothing else.
+
+    Guarded by ``_lock``: all that is assigned outside `__init__`.
+    """
+
+    def __init__(self, rounds: Rounds, token: bytes, channel: Channel) -> None:
+        self.token = token
+        self.orderly = False
+        """Whether the process has said goodbye."""
+        self._rounds = rounds
+        self._channel = channel
+        self._lock = threading.Lock()
+        self._handles: dict[int, tuple[HostedRound, Handle]] = {}
+        self._numbers = itertools.count()
+        self._leases: set[tuple[HostedRound, Worker]] = set()
+        self._ended = False
+
+    def add(self, hosted: HostedRound, handle: Handle) -> int:
+        """Return the number of a new handle."""
+        with self._lock:
+            if not self._ended:
+                number = next(self._numbers)
+                self._handles[number] = hosted, handle
+                return number
+        self._rounds.lose(hosted, handle)
+        raise ClosedError("the client has gone")
+
+    def get(self, number: int) -> tuple[HostedRound, Handle]:
+        """Return a handle and its round; a closed one is there until it is released."""
+        found = self._handles.get(number)
+        if found is None:
+            raise ClosedError("this handle has been closed")
+        return found
+
+    def release(self, number: int) -> None:
+        """Close a handle that nobody can use any more. If its round is over, nothing of that is kept."""
+        with self._lock:
+            found = self._handles.pop(number, None)
+        if found is not None:
+            self._rounds.release(*found)
+            with self._lock:
+                self._leases = {lease for lease in self._leases if not lease[0].closed}
+
+    def undo_open(self, number: int) -> None:
+        """Close a handle of which the process never heard."""
+        with self._lock:
+            found = self._handles.pop(number, None)
+        if found is not None:
+            self._rounds.undo_open(*found)
+
+    def has_joined(self, hosted: HostedRound, worker: Worker) -> bool:
+        """Return whether a worker is live as long as this session."""
+        return (hosted, worker) in self._leases
+
+    def join(self, hosted: HostedRound, worker: Worker) -> bool:
+        """Let a worker be live as long as this session; called before it joins the round.
+
+        Returns:
+            Whether that is new, and the worker is live over another session, too.
+        """
+        lease = hosted, worker
+        if lease in self._leases:
+            return False
+        with self._lock:
+            if self._ended:
+                raise ClosedError("the client has gone")
+            self._leases.add(lease)
+            return self._rounds.lease(hosted, worker, self)
+
+    def leave(self, hosted: HostedRound, worker: Worker) -> None:
+        """Let a worker leave, whatever other sessions it had joined over."""
+        with self._lock:
+            self._leases.discard((hosted, worker))
+        self._rounds.end_lease(hosted, worker, self)
+        hosted.round.leave(worker)
+
+    def end(self, *, leaves: bool = True) -> None:
+        """Close the handles and let the workers leave. Rounds stay, unless the process has said goodbye.
+
+        While the server closes, workers do not leave: checkpoints say who had left before.
+        """
+        with self._lock:
+            self._ended = True
+            handles, leases = list(self._handles.values()), list(self._leases)
+            self._handles.clear()
+            self._leases.clear()
+        for hosted, handle in handles:  # first: what is still being judged over them must not let a worker join again
+            if self.orderly:
+                self._rounds.release(hosted, handle)
+            else:
+                self._rounds.lose(hosted, handle)
+        for hosted, worker in leases if leaves else ():
+            self._rounds.end_lease(hosted, worker, self)
+
+    def say_bye(self) -> None:
+        """Tell the process that the server was closed, and did not die."""
+        self._channel.send_at_once(encode(Bye()), _BYE_SECONDS)

@@ -1,0 +1,231 @@
+"""The worker's side of an apply: repeats are merged, rows go to their shards, and then the gradient is offered."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from msgspec.structs import replace
+from numpy.typing import NDArray
+
+from gradquorum.core.engine import get_engine
+from gradquorum.core.engine.partition import PackedRows, values_at
+from gradquorum.core.errors import GradQuorumError, UnavailableError, no_memory
+from gradquorum.core.host.reducers import make_mergers, make_reducers
+from gradquorum.core.inputs.specs import RoundSpec
+from gradquorum.core.inputs.validation import CheckedDense, CheckedGradient, CheckedSparse
+from gradquorum.core.rounds.waiters import Deadline
+from gradquorum.core.values.receipts import ApplyReceipt
+from gradquorum.targets.interface import Terms
+from gradquorum.targets.ray.client.session import Client
+from gradquorum.targets.ray.protocol.codec import pack_offers, pack_rows, unpack_judged
+from gradquorum.targets.ray.protocol.messages import Failure, Judged, Part, Prepared, Told, Void
+from gradquorum.targets.ray.protocol.sharding import dense_shard
+
+__all__ = ["Sender"]
+
+_MAX_PLAIN_COPY = 1 << 20
+"""Bytes of a buffer that Ray copies as `memcpy` does (kMemcopyDefaultThreshold of its serialization)."""
+
+_WITHDRAW_SECONDS = 5.0
+"""How long a call that was cut off waits to hear what became of its gradient."""
+
+
+class Sender:
+    """Sends the gradients of one handle. Nothing here changes after `__init__`."""
+
+    def __init__(self, client: Client, number: int, spec: RoundSpec) -> None:
+        self._client = client
+        self._number = number
+        self._judges = make_reducers(spec) if spec.options.on_nonfinite != "keep" else None
+        self._split = get_engine(spec.options.engine).split
+        self._mergers = make_mergers(spec)
+
+    def apply(self, gradients: CheckedGradient, terms: Terms) -> ApplyReceipt:
+        """Offer a gradient. Nothing is lent: the caller may write to its arrays at once.
+
+        Args:
+            gradients: checked, one part for each member.
+            terms: that go with it.
+
+        Raises:
+            GradQuorumError: what a local apply raises.
+            UnavailableError: the round was void: names what is lost of this worker, and this gradient has not counted,
+                unless `outcome_known` is False.
+        """
+        return self.insist(self.prepare(gradients, terms), threading.get_ident())
+
+    def insist(self, prepared: Prepared, thread: int) -> ApplyReceipt:
+        """Offer a gradient that has not been offered yet, for a thread; raises like `apply`."""
+        from ray.exceptions import RayError
+
+        client, terms = self._client, prepared.terms
+        while True:
+            client.check()
+            seen = client.incarnation  # before the look at losses: what its beginning cost must have been reported
+            client.losses.report(client.reason, terms.worker)
+            if terms.worker is not None:
+                client.join(terms.worker)
+            call, held = None, list[Any]()
+            try:
+                call = self.send(seen, [prepared], held)
+                answer = client.wait(call)
+            except RayError as error:
+                client.resume(seen, error)
+                was_judged = self.may_be_judged(held)
+                client.losses.report(client.reason, terms.worker, outcome_known=not was_judged)
+                if terms.sequence is None and was_judged:
+                    raise UnavailableError(
+                        f"a call was lost, as {client.reason or error}; whether the gradient counted is not known",
+                        outcome_known=False,
+                    ) from error
+            except BaseException as error:  # Ctrl-C, or whatever else a signal handler raises
+                if client.usable and (outcome := self._withdraw(prepared, call, thread, seen)):
+                    error.add_note(outcome)
+                raise
+            else:
+                if type(answer) is Failure:
+                    raise answer.error
+                if type(answer) is not Void:
+                    return self.receipt(terms, unpack_judged(answer)[0], thread, seen)
+                client.resume(seen)
+            prepared = self.renewed(prepared)
+
+    def _withdraw(self, prepared: Prepared, call: Any, thread: int, seen: int) -> str | None:
+        """Keep a gradient from being judged whose apply was cut off; return in words what else may have become of it.
+
+        `call` is its offer, None if it had not been made.
+        """
+        client = self._client
+        try:
+            client.coordinator.withdraw_offer.remote(client.token, prepared.number)
+            answer = None if call is None else client.get(call, _WITHDRAW_SECONDS)
+            if answer is None or type(answer) is Void:
+                return None
+            receipt = self.receipt(prepared.terms, unpack_judged(answer)[0], thread, seen)
+            return f"the gradient had been judged already: {receipt.status.name}"
+        except GradQuorumError as error:
+            if getattr(error, "outcome_known", True):
+                return None
+        except BaseException:  # there is no answer, or a second Ctrl-C has come
+            pass
+        return "whether the gradient counts is not known"
+
+    def receipt(self, terms: Terms, judged: Judged | Failure, thread: int, seen: int) -> ApplyReceipt:
+        """Return what the answer to an offer of an incarnation says, or raise it."""
+        if isinstance(judged, Failure):
+            raise judged.error
+        self._client.losses.note(terms, judged, thread, seen)
+        return judged.receipt
+
+    def may_be_judged(self, held: Sequence[Any]) -> bool:
+        """Return whether an offer may have been made that has failed: not if a shard has not answered before it."""
+        from ray.exceptions import RayError
+
+        try:
+            for call in held:
+                self._client.wait(call)
+        except RayError:
+            return False
+        except GradQuorumError:  # Ray was shut down
+            pass
+        return True
+
+    def send(self, seen: int, prepared: Sequence[Prepared], held: list[Any]) -> Any:
+        """Put the rows of gradients on their shards and offer them; return the call that brings the answers.
+
+        Ray makes the offer when the shards have answered. What they are sent is copied before this returns. The calls
+        to the shards are appended to `held`.
+        """
+        client = self._client
+        for shard, actor in enumerate(client.shards):
+            items = [(one.number, one.parts[shard]) for one in prepared if shard in one.parts]
+            if items:
+                held.append(actor.put.remote(seen, client.token, *pack_rows(items)))
+        return client.coordinator.offer.remote(client.token, seen, self._number, pack_offers(prepared), *held)
+
+    def prepare(self, gradients: CheckedGradient, terms: Terms, *, keep: bool = False) -> Prepared:
+        """Return a gradient as it is offered and sent; with `keep` none of that is the caller's memory.
+
+        Raises:
+            ResourceExhaustedError: there is no memory for it. Nothing has changed.
+        """
+        try:
+            return self._prepared(gradients, terms, keep)
+        except MemoryError as error:
+            raise no_memory(error) from error
+
+    def renewed(self, prepared: Prepared) -> Prepared:
+        """Return a gradient to be offered again, in the time that is left: a key is used once."""
+        terms, deadline = prepared.terms, prepared.deadline
+        if deadline is not None:
+            terms = replace(terms, timeout=deadline.left())
+        return prepared._replace(number=self._client.new_number(), terms=terms)
+
+    def _prepared(self, gradients: CheckedGradient, terms: Terms, keep: bool) -> Prepared:
+        parts: dict[int, dict[int, Part]] = {}
+        told = []
+        for member, gradient in enumerate(gradients):
+            num_bytes, finite = 0, True
+            sent: list[tuple[int, Part]] = []
+            if gradient.late_error is None:
+                finite = self._is_finite(member, gradient)
+                num_bytes, sent = self._parts(member, gradient, keep)
+                for shard, part in sent:
+                    parts.setdefault(shard, {})[member] = part
+            shards = tuple([shard for shard, _ in sent])
+            told.append(Told(shards, num_bytes, finite, gradient.late_error, gradient.row_shape))
+        deadline = None if terms.timeout is None else Deadline(terms.timeout)
+        return Prepared(self._client.new_number(), tuple(told), terms, parts, deadline)
+
+    def _is_finite(self, member: int, gradient: CheckedSparse | CheckedDense) -> bool:
+        """Judge a gradient as it is after its repeats are merged, in the wide type."""
+        if self._judges is None:
+            return True
+        values = gradient[:2] if isinstance(gradient, CheckedSparse) else gradient[:1]
+        finite: bool = self._judges[member].block(*values, lend=True, check_finite=True).finite
+        return finite
+
+    def _parts(
+        self, member: int, gradient: CheckedSparse | CheckedDense, keep: bool
+    ) -> tuple[int, list[tuple[int, Part]]]:
+        """Return the bytes of a member, and what is sent of it to the shards that hold any."""
+        num_shards = len(self._client.shards)
+        if not isinstance(gradient, CheckedSparse):
+            value = gradient.value
+            if value is None:
+                return 0, []
+            own = value.copy() if keep and gradient.borrowed else value
+            return value.nbytes, [(dense_shard(member, num_shards), Part(None, value.shape, _buffers(own)))]
+        indices, values = self._merged(member, gradient)
+        num_bytes, shape = indices.nbytes + values.nbytes, values.shape[1:]
+        values = np.ascontiguousarray(values)
+        is_lent = values is gradient.values and gradient.borrowed
+        if num_shards == 1 and len(values) and values.nbytes and not (keep and is_lent):
+            return num_bytes, [(0, Part(len(indices), shape, (indices, *_buffers(values))))]
+        split = self._split(indices, values, num_shards, self._client.bounds)
+        packed = [(shard, Part(rows.num_rows, shape, _pieces(rows))) for shard, rows in enumerate(split)]
+        return num_bytes, [(shard, part) for shard, part in packed if part.num_rows]
+
+    def _merged(self, member: int, gradient: CheckedSparse) -> tuple[Any, Any]:
+        """Return ids and values with the ids ascending and each once, where that loses nothing."""
+        indices, values, merger = gradient.indices, gradient.values, self._mergers[member]
+        if merger is None or gradient.row_shape is None or len(indices) < 2 or (indices[1:] > indices[:-1]).all():
+            return indices, values
+        indices, values, _ = merger.merge([merger.block(indices, values, lend=True)], gradient.row_shape, 1)
+        return indices, values
+
+
+def _pieces(rows: PackedRows) -> tuple[Any, ...]:
+    """Return ids and values apart if together they are of those buffers that Ray copies by starting six threads."""
+    if len(rows.memory) <= _MAX_PLAIN_COPY:
+        return (rows.memory,)
+    memory = memoryview(rows.memory)
+    return memory[: values_at(rows.num_rows)], memory[values_at(rows.num_rows) :]
+
+
+def _buffers(values: NDArray[Any]) -> tuple[Any, ...]:
+    """Return the bytes of an array, which need not be of a dtype that has a format; nothing of no elements."""
+    return (np.ascontiguousarray(values).reshape(-1).view(np.uint8),) if values.size else ()

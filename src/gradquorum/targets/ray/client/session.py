@@ -1,0 +1,417 @@
+"""The session of this process with one coordinator."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import contextlib
+import functools
+import itertools
+import math
+import os
+import secrets
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from queue import SimpleQueue
+from typing import Any, NoReturn
+
+from gradquorum.core.errors import ClosedError, GradQuorumError, ResourceExhaustedError, UnavailableError
+from gradquorum.core.inputs.specs import RoundSpec
+from gradquorum.core.rounds.membership import Worker
+from gradquorum.core.rounds.waiters import Deadline
+from gradquorum.core.system.clock import monotonic
+from gradquorum.core.system.key_locks import KeyLocks
+from gradquorum.core.system.threads import Daemon
+from gradquorum.targets.ray.client.in_flight import Losses
+from gradquorum.targets.ray.cluster import connection, find_coordinator, make_coordinator, the_ray
+from gradquorum.targets.ray.protocol.messages import Failure, Opened, Resumed, Void
+
+__all__ = ["Client", "client_for", "drop", "timeouts"]
+
+_BACK_SECONDS = 60.0
+"""How long calls wait for a coordinator or shard that is being restarted."""
+_RETRY_SECONDS = 0.1
+_LOOK_SECONDS = 1.0
+"""How long a call may take before we look whether there is a connection still."""
+
+_ONCE = ("discard", "load_state")
+"""What is not asked for again if nobody knows whether it was done."""
+
+_clients: dict[str, Client] = {}
+"""By shared name. What makes an entry holds the lock of its name."""
+_connecting = KeyLocks()
+_dropping: SimpleQueue[Client] = SimpleQueue()
+"""Those that have dropped a handle."""
+
+
+def client_for(shared_name: str, spec: RoundSpec | None, target: Any, create: bool) -> tuple[Client, int, Opened]:
+    """Return this process's session with the coordinator of that name, with a new handle.
+
+    Raises:
+        InvalidArgumentError: it has another spec.
+        LookupError: there is none, and none may be made.
+    """
+    deadline = monotonic() + _BACK_SECONDS
+    for name in [name for name, other in list(_clients.items()) if not other.usable]:
+        _clients.pop(name, None)  # without its lock, which may be held for long; at worst a new one is made twice
+    while True:
+        with _connecting[shared_name]:
+            client = _clients.get(shared_name)
+            if client is None or not client.usable:
+                actor = find_coordinator(shared_name)
+                if actor is None:
+                    if not create or spec is None:
+                        raise LookupError(shared_name)
+                    actor = make_coordinator(shared_name, spec, target)
+                client = _clients[shared_name] = Client(shared_name, actor)
+        _start_releasing()
+        try:
+            return client, *client.open(spec)
+        except _GoneError as gone:
+            with _connecting[shared_name]:
+                if _clients.get(shared_name) is client:
+                    _clients.pop(shared_name, None)
+            if monotonic() > deadline:
+                raise UnavailableError(str(gone)) from gone.__cause__
+            time.sleep(_RETRY_SECONDS)
+
+
+def timeouts(timeout: float | None) -> Iterator[float | None]:
+    """Yield the timeout of each attempt at a call: all of it for the first, then what is left of it."""
+    deadline = Deadline(timeout)
+    yield timeout
+    while True:
+        yield None if timeout is None else deadline.left()
+
+
+def drop(client: Client, number: int) -> None:
+    """Close a handle that nobody can use any more. A finalizer calls this, whose thread may hold any lock of Ray's."""
+    client.dropped.append(number)
+    _dropping.put(client)
+
+
+@functools.cache
+def _start_releasing() -> None:
+    """Start the thread that closes dropped handles, if there is none. Two that start at the same time do no harm."""
+    Daemon(_release, "release").start()
+
+
+def _release() -> None:
+    """Close the handles that are dropped."""
+    from ray.exceptions import RayError
+
+    while True:
+        client = _dropping.get()
+        if client.usable:
+            # Ray ends calls by SystemExit when it is shut down meanwhile; it may be started again.
+            with contextlib.suppress(RayError, GradQuorumError, SystemExit):
+                client.release()
+        del client
+
+
+class _GoneError(UnavailableError):
+    """The coordinator is about to go, or has gone."""
+
+
+class Client:
+    """One process and one coordinator. Any thread may call.
+
+    Guarded by ``_lock``: the fields that `resume` changes. They may be read without it.
+    """
+
+    def __init__(self, shared_name: str, coordinator: Any) -> None:
+        self.shared_name = shared_name
+        self.coordinator = coordinator
+        self.token = secrets.token_bytes(16)
+        self.losses = Losses()
+        self._pid = os.getpid()
+        self._ray = the_ray()
+        self._connection = connection(self._ray)
+        self._is_in_task = self._ray.get_runtime_context().worker.mode == self._ray.WORKER_MODE
+        self._stay = self._new_stay()
+        self._lock = threading.RLock()
+        self.incarnation = 0
+        self.reason = ""
+        self.is_durable = False
+        """Whether nothing was lost the last time that an incarnation ended."""
+        self.shards: tuple[Any, ...] = ()
+        self.bounds: tuple[int, ...] | None = None
+        self._over = False
+        self._numbers = itertools.count()
+        self._open: set[int] = set()
+        self._joined: set[Worker] = set()
+        self.dropped: deque[int] = deque()
+        """Handles that nobody can use any more, until they are closed."""
+
+    @property
+    def usable(self) -> bool:
+        """Whether there may be a round behind it."""
+        return not self._over and self._pid == os.getpid() and self._is_connected
+
+    @property
+    def _is_connected(self) -> bool:
+        return self._ray.is_initialized() and connection(self._ray) == self._connection
+
+    @property
+    def over(self) -> bool:
+        """Whether the round is known to have been closed."""
+        return self._over
+
+    def new_number(self) -> int:
+        """Return a number that this session has not used."""
+        return next(self._numbers)
+
+    # Calls
+
+    def get(self, call: Any, timeout: float | None = None) -> Any:
+        """Wait for a call to an actor and return its answer.
+
+        Raises:
+            GradQuorumError: what it answered.
+            UnavailableError: Ray was shut down meanwhile.
+            RayError: there is none; `GetTimeoutError` if there is none yet.
+        """
+        answer = self.wait(call, timeout)
+        if type(answer) is Failure:
+            try:
+                raise answer.error
+            finally:
+                del answer  # else error, traceback and this frame would keep each other
+        return answer
+
+    def wait(self, call: Any, timeout: float | None = None) -> Any:
+        """Do the same, but return an error that was answered, as `Failure`."""
+        if self._is_in_task:  # then Ray lends the task's CPU to others while it waits
+            return self._ray.get(call, timeout=timeout)
+        until = math.inf if timeout is None else monotonic() + timeout
+        if threading.current_thread() is threading.main_thread():
+            return self._wait_in_main_thread(call, until)
+        # Another thread that waits in Ray while that is shut down may stay there for ever:
+        # https://github.com/ray-project/ray/issues/48018
+        answer = _future(call)
+        while not concurrent.futures.wait([answer], min(max(until - monotonic(), 0.0), _LOOK_SECONDS)).done:
+            if not self._is_connected:
+                raise _shut_down()
+            if monotonic() >= until:
+                raise self._ray.exceptions.GetTimeoutError(f"no answer within {timeout} s")
+        return answer.result()
+
+    def _wait_in_main_thread(self, call: Any, until: float) -> Any:
+        """Wait in Ray: Ctrl-C could leave a future locked, for which a thread of Ray's, and all calls, would wait."""
+        while self._is_connected:
+            try:
+                return self._ray.get(call, timeout=min(max(until - monotonic(), 0.0), _LOOK_SECONDS))
+            except self._ray.exceptions.GetTimeoutError:
+                if monotonic() >= until:
+                    raise
+        raise _shut_down()
+
+    def check(self) -> None:
+        """Raise if there is no round any more."""
+        if self._pid != os.getpid():
+            raise ClosedError("this handle belongs to the parent of this forked process; make a new one here")
+        if self._over:
+            raise ClosedError("the round has been closed; make a new accumulator or group to go on")
+        if not self._is_connected:
+            raise UnavailableError("the connection to Ray that this handle was made over has ended; make a new handle")
+
+    def ask(self, number: int, what: str, *arguments: Any) -> Any:
+        """Make a call about a handle, again if a round was void meanwhile, and return the answer."""
+        ask = self.coordinator.ask.remote
+        return self.insist(lambda seen: ask(self.token, seen, number, what, *arguments), once=what in _ONCE)
+
+    def insist(
+        self, call: Callable[[int], Any], on_void: Callable[[], None] | None = None, *, once: bool = False
+    ) -> Any:
+        """Make a call with the incarnation as argument until it is answered in that one.
+
+        `on_void` is called after each time that a round was void.
+
+        Raises:
+            UnavailableError: the answer to a call was lost that may be carried out only `once`.
+        """
+        from ray.exceptions import RayError
+
+        while True:
+            self.check()
+            seen = self.incarnation
+            try:
+                answer = self.get(call(seen))
+            except RayError as error:
+                self.resume(seen, error)
+                if once:
+                    raise UnavailableError(
+                        f"a call was lost, as {self.reason or error}; whether it took effect is not known",
+                        outcome_known=False,
+                    ) from error
+            else:
+                if type(answer) is not Void:
+                    return answer
+                self.resume(seen)
+            if on_void is not None:
+                on_void()
+
+    def open(self, spec: RoundSpec | None) -> tuple[int, Opened]:
+        """Return the number of a new handle."""
+        from ray.exceptions import RayActorError
+
+        number = self.new_number()
+        try:
+            self.release()  # the round may have to end first
+            opened: Opened = self.get(self.coordinator.open.remote(self.token, [self._stay], number, spec))
+        except (RayActorError, ClosedError, UnavailableError) as error:
+            self._over = find_coordinator(self.shared_name) is None or isinstance(error, ClosedError)
+            raise _GoneError(f"the round {self.shared_name!r} cannot be reached: {error}") from error
+        with self._lock:
+            self._open.add(number)
+            self.shards, self.bounds = opened.shards, opened.bounds
+            if not self.incarnation:
+                self.incarnation = opened.incarnation
+            if self._ray.wait([self._stay], timeout=0)[0]:
+                with contextlib.suppress(RayActorError, ClosedError, UnavailableError):  # the next call will say so
+                    self._return(self.incarnation)
+        return number, opened
+
+    def close(self, number: int, *, for_all: bool) -> int:
+        """Close a handle; return how many gradients that discarded.
+
+        A coordinator that is being restarted forgets a handle. But it has to hear that the round is to end for all.
+        """
+        from ray.exceptions import RayError
+
+        if not for_all:
+            with self._lock:
+                self._open.discard(number)
+        while True:
+            seen = self.incarnation
+            try:
+                count: int = self.get(self.coordinator.close.remote(self.token, number, for_all))
+                return count
+            except RayError as error:
+                if not for_all:
+                    raise
+                self.resume(seen, error)
+
+    def release(self) -> None:
+        """Close the handles that were dropped, also those that another thread is about to close."""
+        for number in self.dropped.copy():
+            self.close(number, for_all=False)
+            with contextlib.suppress(ValueError):  # that thread was faster
+                self.dropped.remove(number)
+
+    def join(self, worker: Worker) -> None:
+        """Remember that a worker is live over this session."""
+        if worker not in self._joined:
+            with self._lock:
+                self._joined.add(worker)
+
+    def leave(self, worker: Worker) -> None:
+        """Let a worker leave, whatever it has joined over."""
+        with self._lock:
+            self._joined.discard(worker)
+        leave = self.coordinator.leave.remote
+        self.insist(lambda seen: leave(self.token, seen, worker))
+
+    # Incarnations
+
+    def _new_stay(self) -> Any:
+        """Return the call by which the coordinator knows that this process lives."""
+        stay = self.coordinator.stay.remote(self.token)
+        Daemon(functools.partial(self._watch, stay), "stay").start()
+        return stay
+
+    def _watch(self, stay: Any) -> None:
+        """Come back when the call ends. Not in the main thread, where Ctrl-C could leave the future locked."""
+        with contextlib.suppress(UnavailableError):  # the next call will say so
+            _future(stay).add_done_callback(self._come_back)
+
+    def _come_back(self, stay: Any) -> None:
+        """Return to a coordinator that was restarted, in case this process has nothing to say to it for long."""
+        from ray.exceptions import RayError
+
+        if isinstance(stay.exception(), RayError) and self.usable:  # this is a thread of Ray's: it must not wait
+            Daemon(self._try_to_come_back, "return").start()
+
+    def _try_to_come_back(self) -> None:
+        from ray.exceptions import RayError
+
+        with contextlib.suppress(GradQuorumError, RayError):  # the next call will say so
+            self.resume(self.incarnation)
+
+    def resume(self, seen: int, error: BaseException | None = None) -> None:
+        """Find the present incarnation after `seen` has ended, and what that cost us.
+
+        Raises:
+            ClosedError: the round has been closed.
+            UnavailableError: coordinator and shards do not come back.
+            GradQuorumError: nobody has died: an actor has failed.
+        """
+        from ray.exceptions import ObjectStoreFullError, OutOfDiskError, RayActorError, RayError, RayTaskError
+
+        if isinstance(error, (ObjectStoreFullError, OutOfDiskError)):
+            raise ResourceExhaustedError(f"Ray has no memory for the gradient: {error}; nothing has changed") from error
+        if isinstance(error, RayTaskError) and not isinstance(error.cause, RayError):
+            raise GradQuorumError(f"an actor of the round {self.shared_name!r} failed: {error.cause!r}") from error
+        deadline = monotonic() + _BACK_SECONDS
+        with self._lock:
+            while self.incarnation == seen:
+                self.check()
+                try:
+                    resumed = self._return(seen)
+                except ClosedError:
+                    self._over = True
+                    raise
+                except RayActorError as reason:
+                    self._look(reason, deadline)
+                except self._ray.exceptions.GetTimeoutError as reason:
+                    raise UnavailableError(f"the round {self.shared_name!r} does not come back") from reason
+                else:
+                    if resumed.incarnation == seen:  # a call was lost, or we shall hear why in a moment
+                        time.sleep(_RETRY_SECONDS)
+                        return
+                    self.reason = resumed.reason
+                    self.losses.void(seen, resumed)
+                    self.is_durable = resumed.is_durable
+                    self.incarnation = resumed.incarnation
+
+    def _return(self, seen: int) -> Resumed:
+        """Have the coordinator know, and watch, this process. With the lock."""
+        asked = {*self._joined, *self.losses.workers}
+        while True:
+            if self._ray.wait([self._stay], timeout=0)[0]:
+                self._stay = self._new_stay()
+            terms = self.token, seen, [self._stay], tuple(self._open), tuple(self._joined), tuple(asked)
+            resumed: Resumed = self.get(self.coordinator.resume.remote(*terms), timeout=_BACK_SECONDS)
+            # A call that is over was made to the coordinator before its restart: now it does not watch this process.
+            if not self._ray.wait([self._stay], timeout=0)[0]:
+                return resumed
+
+    def _look(self, reason: BaseException, deadline: float) -> None:
+        """See whether a coordinator that does not answer is coming back."""
+        found = find_coordinator(self.shared_name)
+        if found is None or found._actor_id != self.coordinator._actor_id:  # the name may be in use again
+            self._over = True
+            raise ClosedError("the round has been closed; make a new accumulator or group to go on") from reason
+        if monotonic() > deadline:
+            raise UnavailableError(f"the coordinator of {self.shared_name!r} does not come back: {reason}") from reason
+        time.sleep(_RETRY_SECONDS)
+
+    def raise_void(self, cause: BaseException | None = None) -> NoReturn:
+        """Raise what a take hears whose round was void."""
+        raise UnavailableError(
+            f"the open round was lost, because {self.reason}; each worker's next call says what to send again"
+        ) from cause
+
+
+def _future(call: Any) -> concurrent.futures.Future[Any]:
+    """Return the future of a call's answer."""
+    try:
+        future: concurrent.futures.Future[Any] = call.future()
+        return future
+    except AttributeError as error:  # of Ray's own: it has nothing left to ask
+        raise _shut_down() from error
+
+
+def _shut_down() -> UnavailableError:
+    return UnavailableError("Ray was shut down during a call", outcome_known=False)

@@ -1,0 +1,391 @@
+"""The taker's side: it has the shards merge, puts their parts together, and says that the round has arrived.
+
+A round is delivered when the coordinator hears that. An exception before the result is returned leads to `give_back`:
+the round is kept for the next take after all. If an actor has died meanwhile it may be too late for that; then nobody
+but this process has the round, and its next take gets it.
+"""
+
+from __future__ import annotations
+
+import concurrent.futures
+import contextlib
+import functools
+import threading
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from gradquorum.core.errors import GradQuorumError, ResourceExhaustedError, UnavailableError
+from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
+from gradquorum.core.system.threads import Daemon
+from gradquorum.targets.futures import LongWait, TakeFuture, log_waiting, outcome_of, try_to_resolve
+from gradquorum.targets.interface import Merged
+from gradquorum.targets.ray.client.session import Client, timeouts
+from gradquorum.targets.ray.protocol.messages import Detached, Void
+from gradquorum.targets.ray.protocol.sharding import dense_shard, join, own
+
+__all__ = ["Taker"]
+
+T = TypeVar("T")
+
+_LOOK_UP_SECONDS = 30.0
+
+
+class _Request:
+    """What a take asks for. If it has to be put in the queue again, its time does not begin anew."""
+
+    def __init__(self, num_required: int, timeout: float | None, exact: bool) -> None:
+        self.num_required = num_required
+        self._timeouts = timeouts(timeout)
+        self._exact = exact
+
+    def terms(self) -> tuple[int, float | None, bool]:
+        """Return the terms of the next attempt."""
+        return self.num_required, next(self._timeouts), self._exact
+
+
+class Taker:
+    """The takes of one handle."""
+
+    def __init__(self, client: Client, number: int, spec: RoundSpec) -> None:
+        self._client = client
+        self._number = number
+        self._members = tuple(spec.members.values())
+        self._loops: dict[int, tuple[Any, Merged | None]] = {}
+        """By take the event loop of the coroutine that waits for it, and its round, in case the loop is closed."""
+        self._owed: dict[int, Any] = {}
+        """Takes that are to be given back, with the `Merged` of those that may have been delivered: the coordinator may
+        not answer now, or a second Ctrl-C cuts that off.
+
+        Added where the exception is caught: at the entry of a function that does so, the second could come too soon."""
+        self._kept: dict[int, Merged] = {}
+        """By take the rounds that could not be given back any more."""
+
+    def take(
+        self,
+        num_required: int,
+        timeout: float | None,
+        exact: bool,
+        build: Callable[[Any], T],
+        merge: Callable[[int, Detached], Any] | None = None,
+    ) -> T:
+        """Wait for a round and return what `build` makes of it once `merge`, usually `_merge`, is through with it."""
+        self.reclaim()
+        if merge is None and (kept := self._take_kept(build)):
+            return kept[0]
+        take, merged = self._client.new_number(), None
+        request, both = _Request(num_required, timeout, exact), _with_merged(build)
+        try:
+            while True:
+                received = self._receive(take, request, both, merge)
+                assert received is not None  # nobody withdraws it
+                merged, result = received[0]
+                if self._deliver(take):
+                    return result
+        except BaseException:
+            self._owed[take] = merged if merge is None else None
+            self._give_back(take)
+            raise
+
+    def take_shards(self, num_required: int, timeout: float | None) -> tuple[list[Any], Detached]:
+        """Wait for a round and have it merged, but leave what that comes to where it is.
+
+        Returns:
+            For each shard a reference to a list of its results by member, None for a dense one that is elsewhere.
+        """
+        client = self._client
+        references: list[Any] = []
+
+        def merge(seen: int, detached: Detached) -> Detached | Void:
+            calls = [actor.merge_apart.options(num_returns=2) for actor in client.shards]
+            returns = [call.remote(seen, detached.plans) for call in calls]
+            void = next((wrong for wrong in [client.get(wrong) for wrong, _ in returns] if wrong is not None), None)
+            references[:] = [results for _, results in returns]
+            return detached if void is None else void._replace(began=True)
+
+        return references, self.take(num_required, timeout, False, lambda detached: detached, merge)
+
+    def _send(self, method: Any, seen: int, take: int, request: _Request) -> Any:
+        """Return a call of a method of the coordinator that puts a take in the queue."""
+        return method.remote(self._client.token, seen, self._number, take, *request.terms())
+
+    def _receive(
+        self,
+        take: int,
+        request: _Request,
+        build: Callable[[Any], T],
+        merge: Callable[[int, Detached], Any] | None = None,
+        made: tuple[int, Any] | None = None,
+    ) -> tuple[T] | None:
+        """Wait for a take, and return what `build` makes of its round once merged; None if it was withdrawn.
+
+        `made` is an incarnation and a first call that was made in it already.
+        """
+        from ray.exceptions import RayError
+
+        client = self._client
+        while True:
+            if made is None:
+                client.check()
+            (seen, first), made = made or (client.incarnation, None), None
+            try:
+                call = self._send(client.coordinator.take, seen, take, request) if first is None else first
+                answer = self._wait(call, request.num_required)
+                if type(answer) is Detached:
+                    answer = (merge or self._merge)(seen, answer)
+            except RayError as error:
+                client.resume(seen, error)
+                if client.incarnation == seen:  # the coordinator knows of nobody who has died
+                    words = "a call was lost; the round is kept for the next take, unless an actor has just died"
+                    raise UnavailableError(f"{words}: {error}") from error
+                if not client.is_durable:
+                    client.raise_void(error)
+                continue
+            if type(answer) is Void:
+                client.resume(seen)
+                if answer.began and not client.is_durable:
+                    client.raise_void()
+                continue
+            return None if answer is None else (build(answer),)
+
+    def _wait(self, call: Any, num_required: int) -> Any:
+        """Wait for the answer to a take, and say now and then that it does not come."""
+        from ray.exceptions import GetTimeoutError
+
+        wait = LongWait()
+        while True:
+            try:
+                return self._client.get(call, timeout=min(wait.log_after, _LOOK_UP_SECONDS))
+            except GetTimeoutError:
+                if wait.is_due():
+                    log_waiting(lambda: self._client.ask(self._number, "figures"), num_required, wait)
+
+    def _merge(self, seen: int, detached: Detached) -> Merged | Void:
+        """Have the shards merge a round, and return it as one."""
+        client = self._client
+        calls = [actor.merge.remote(seen, detached.plans) for actor in client.shards]
+        each = [client.get(call) for call in calls]
+        void = next((answer for answer in each if type(answer) is Void), None)
+        if void is not None:
+            return void._replace(began=True)
+        members: list[Any] = []
+        try:
+            for i, member in enumerate(self._members):
+                if isinstance(member, SparseSpec):
+                    members.append(join([results[i] for results in each], member.dtype))
+                else:
+                    members.append(own(each[dense_shard(i, len(each))][i], member.dtype))
+        except MemoryError as error:
+            raise ResourceExhaustedError(
+                f"no memory for the result: {error or 'allocation failed'}; the round is kept whole for the next take"
+            ) from error
+        return Merged(members, detached.num_gradients, detached.step, detached.workers, detached.left_out)
+
+    def _deliver(self, take: int, *, may_be_cancelled: bool = False) -> bool:
+        """Say that a round has arrived. If the coordinator was restarted, it may have heard so before that.
+
+        Returns:
+            False if an actor died before that, and the round is back where it is kept: then it is to be taken again.
+
+        Raises:
+            UnavailableError: the round was void before that.
+        """
+        from ray.exceptions import RayError
+
+        client = self._client
+        # Signals, and with them Ctrl-C, come to the main thread only.
+        final = not may_be_cancelled and threading.current_thread() is not threading.main_thread()
+        while True:
+            seen = client.incarnation
+            try:
+                answer = client.get(client.coordinator.deliver.remote(client.token, take, final))
+            except RayError as error:
+                client.resume(seen, error)
+                continue
+            if type(answer) is not Void:
+                return True
+            client.resume(seen)
+            if not client.is_durable:
+                client.raise_void()
+            if client.incarnation == seen:  # else the file that the new one began from may say that it was delivered
+                return False
+
+    def _give_back(self, take: int) -> None:
+        """Keep a round for the next take, or take a take out of the queue, whatever became of it."""
+        from ray.exceptions import RayError
+
+        if self._client.usable:
+            is_back: Any = True
+            try:
+                is_back = self._client.get(self._client.coordinator.give_back.remote(self._client.token, take))
+            except RayError as error:
+                is_back = Void(str(error))
+            except GradQuorumError:
+                pass  # the round is over
+            if type(is_back) is Void:  # an actor has died: our next call hears what that comes to
+                self._owed.setdefault(take, None)
+                return
+            merged = self._owed.get(take)
+            if not is_back and merged is not None:
+                self._kept[take] = merged
+        self._owed.pop(take, None)
+
+    def _take_kept(self, build: Callable[[Merged], T]) -> tuple[T] | None:
+        """Return what `build` makes of a round that could not be given back, None if there is none."""
+        for take in tuple(self._kept):
+            merged = self._kept.pop(take, None)
+            if merged is not None:  # else another thread was faster
+                try:
+                    return (build(merged),)
+                except BaseException:
+                    self._kept[take] = merged
+                    raise
+        return None
+
+    @property
+    def num_kept(self) -> int:
+        """The rounds that only this process has, for its next takes."""
+        return len(self._kept)
+
+    def discard_kept(self) -> int:
+        """Drop the rounds that only this process has; return how many gradients that were."""
+        count = 0
+        while self._kept:
+            count += self._kept.popitem()[1].num_gradients
+        return count
+
+    # Takes that nobody blocks on
+
+    def _queue(self, take: int, request: _Request) -> None:
+        """Put a take in the queue."""
+        client = self._client
+        client.insist(lambda seen: self._send(client.coordinator.enqueue, seen, take, request))
+
+    def _withdraw(self, take: int) -> bool:
+        """Take a take out of the queue; False if it has been decided already."""
+        from ray.exceptions import RayError
+
+        with contextlib.suppress(RayError, GradQuorumError):
+            return bool(self._client.get(self._client.coordinator.withdraw.remote(self._client.token, take)))
+        return False
+
+    def _start(
+        self,
+        take: int,
+        request: _Request,
+        build: Callable[[Merged], T],
+        on_result: Callable[[T], bool],
+        on_error: Callable[[BaseException], object],
+        on_withdrawn: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Wait for a take in a thread, where one of the three is called; again as long as `on_result` returns False."""
+        coordinator = self._client.coordinator
+        # Now, not in the thread: whoever closes the round after this finds somebody who waits for what was decided.
+        made = self._client.incarnation, coordinator.await_take.remote(self._client.token, take)
+
+        def run() -> None:
+            try:
+                result = self._receive(take, request, build, made=made)
+                while result is not None and not on_result(result[0]):
+                    result = self._receive(take, request, build)
+                if result is None:
+                    on_withdrawn()
+            except BaseException as error:
+                self._give_back(take)
+                on_error(error)
+
+        Daemon(run, "take").start()
+
+    def submit_take(
+        self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]
+    ) -> concurrent.futures.Future[T]:
+        """Do the same as `take` without blocking; the round is delivered when the future is done."""
+        self.reclaim()
+        take, request = self._client.new_number(), _Request(num_required, timeout, exact)
+        future: TakeFuture[T] = TakeFuture(lambda: self._withdraw(take))
+        if kept := self._take_kept(build):
+            future.set_result(kept[0])
+            return future
+
+        def deliver(result: T) -> bool:
+            if future.wait_until_handed_out():  # else who was cut off gives the round back
+                if not self._deliver(take):
+                    return False
+                future.set_result(result)
+            return True
+
+        try:
+            self._queue(take, request)
+            self._start(take, request, build, deliver, future.set_exception, future.end)
+            future.is_handed_out = True
+            return future
+        except BaseException:
+            future.is_handed_out = False
+            self._owed[take] = None
+            self._give_back(take)
+            raise
+
+    async def take_async(
+        self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]
+    ) -> T:
+        """Do the same as `take` without blocking the event loop."""
+        import asyncio
+
+        loop = asyncio.get_running_loop()
+        arrived: asyncio.Future[tuple[Merged, T]]
+        self.reclaim()
+        if kept := self._take_kept(build):
+            return kept[0]
+        take, merged = self._client.new_number(), None
+        request, both = _Request(num_required, timeout, exact), _with_merged(build)
+
+        def hand_over(result: tuple[Merged, T] | None, error: BaseException | None = None) -> bool:
+            if not try_to_resolve(loop, arrived, result, error):
+                self._give_back(take)
+            return True
+
+        self._loops[take] = loop, None
+        try:
+            self._queue(take, request)
+            while True:
+                arrived = loop.create_future()
+                self._start(take, request, both, hand_over, functools.partial(hand_over, None))
+                received = await outcome_of(arrived)
+                merged, result = received
+                self._loops[take] = loop, merged
+                if await self._deliver_async(take, loop):
+                    return result
+        except BaseException:
+            if take in self._loops:  # else `reclaim` has given it back, and this is the garbage collector
+                self._owed[take] = merged
+                self._give_back(take)
+            raise
+        finally:
+            self._loops.pop(take, None)
+
+    async def _deliver_async(self, take: int, loop: Any) -> bool:
+        """Do the same as `_deliver` in a thread: the answer comes when the round is saved."""
+        answered = loop.create_future()
+
+        def run() -> None:
+            try:
+                try_to_resolve(loop, answered, self._deliver(take, may_be_cancelled=True), None)
+            except BaseException as error:
+                try_to_resolve(loop, answered, None, error)
+
+        Daemon(run, "deliver").start()
+        return bool(await outcome_of(answered))
+
+    def reclaim(self) -> None:
+        """Give back what is owed, and the rounds of coroutines whose event loop was closed under them."""
+        for take, (loop, _) in tuple(self._loops.items()):
+            # It may have returned meanwhile. Nothing is called after the first check, so no other thread comes between.
+            if loop.is_closed() and take in self._loops:
+                self._owed[take] = self._loops[take][1]
+                del self._loops[take]
+        for take in tuple(self._owed):
+            self._give_back(take)
+
+
+def _with_merged(build: Callable[[Any], T]) -> Callable[[Any], tuple[Any, T]]:
+    """Return what returns its argument, too."""
+    return lambda merged: (merged, build(merged))

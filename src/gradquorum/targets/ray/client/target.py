@@ -1,0 +1,250 @@
+"""The Ray target: a handle on a round that lives on a Ray cluster."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import contextlib
+import functools
+import threading
+import weakref
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gradquorum.core.errors import ClosedError, InvalidArgumentError, UnavailableError
+from gradquorum.core.inputs.specs import DenseSpec, RoundSpec
+from gradquorum.core.inputs.staleness import to_words
+from gradquorum.core.inputs.validation import CheckedGradient, plain_sparse
+from gradquorum.core.rounds.arrivals import ArrivalReport
+from gradquorum.core.values.receipts import ApplyReceipt
+from gradquorum.targets.interface import AbstractTarget, Merged, Terms
+from gradquorum.targets.ray.client.apply import Sender
+from gradquorum.targets.ray.client.session import Client, client_for, drop, timeouts
+from gradquorum.targets.ray.client.take import Taker
+from gradquorum.targets.ray.client.unpickling import attach_unpickled
+from gradquorum.targets.ray.options import Target
+from gradquorum.targets.ray.protocol.messages import Opened, Standing
+from gradquorum.targets.ray.protocol.sharding import own
+
+__all__ = ["RayTarget", "open_on_ray"]
+
+T = TypeVar("T")
+
+
+def open_on_ray(target: Any, shared_name: str, spec: RoundSpec | None, create: bool) -> Any:
+    """Create a round on a Ray cluster, or attach to the one of that name.
+
+    Args:
+        target: a `gradquorum.ray.Target`, or "ray".
+        shared_name: the round's.
+        spec: None to attach to whatever it is.
+        create: whether a round of that spec is made if there is none; not for a handle that is unpickled.
+
+    Raises:
+        ClosedError: the round may not be made and is not there.
+        InvalidArgumentError: the round of that name was made from another spec, there is none to attach to, or it
+            weighs late gradients by a function of the user's.
+        UnavailableError: there is no cluster.
+        GradQuorumError: Ray is not installed.
+    """
+    if target == "ray":
+        target = Target()
+    if spec is not None:
+        to_words(spec.options.staleness)  # refuses a function of the user's, which the coordinator may not have
+    attach = functools.partial(_open, target, shared_name, spec, create)
+    return attach() if create else attach_unpickled(attach, target, shared_name)
+
+
+def _open(target: Target, shared_name: str, spec: RoundSpec | None, create: bool) -> RayTarget:
+    try:
+        client, number, opened = client_for(shared_name, spec, target, create)
+    except LookupError:
+        if spec is None:
+            raise InvalidArgumentError(
+                f"shared_name {shared_name!r}: expected one that is in use, and this Ray namespace has no such round"
+            ) from None
+        raise ClosedError(
+            f"the round {shared_name!r} has been closed, or was never in this Ray namespace; make a new accumulator or "
+            "group of that name to go on"
+        ) from None
+    return RayTarget(client, number, opened, target)
+
+
+class RayTarget(AbstractTarget):
+    """One handle on a round of a Ray cluster."""
+
+    def __init__(self, client: Client, number: int, opened: Opened, target: Any) -> None:
+        self._client = client
+        self._number = number
+        self._closed = False
+        self.engine_name = opened.engine_name
+        self.address = target
+        self.shared_name = client.shared_name
+        self.num_workers_found = opened.num_workers
+        self.spec = spec = opened.spec
+        self._members = tuple(spec.members.values())
+        self._sender = Sender(client, number, spec)
+        self._taker = Taker(client, number, spec)
+        weakref.finalize(self, drop, client, number).atexit = False
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise ClosedError("this handle has been closed; make a new accumulator or group to go on")
+        self._client.check()
+
+    # Applies
+
+    def apply(self, gradients: CheckedGradient, terms: Terms) -> ApplyReceipt:
+        if self._closed:
+            for gradient in gradients:
+                if gradient.late_error is not None:  # as everywhere, what is wrong in itself is said first
+                    raise InvalidArgumentError(gradient.late_error)
+        self._check_open()
+        return self._sender.apply(gradients, terms)
+
+    def apply_plain(self, indices: Any, values: Any, terms: Terms) -> ApplyReceipt | None:
+        member = self._members[0]
+        if self._closed or len(self._members) > 1 or isinstance(member, DenseSpec):
+            return None
+        gradient = plain_sparse(member, indices, values)
+        return None if gradient is None else self.apply((gradient,), terms)
+
+    # Takes
+
+    def take(self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]) -> T:
+        self._check_open()
+        return self._taker.take(num_required, timeout, exact, build)
+
+    async def take_async(
+        self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]
+    ) -> T:
+        self._check_open()
+        return await self._taker.take_async(num_required, timeout, exact, build)
+
+    def submit_take(
+        self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]
+    ) -> concurrent.futures.Future[T]:
+        self._check_open()
+        return self._taker.submit_take(num_required, timeout, exact, build)
+
+    # All the rest is the round's own
+
+    def _ask(self, what: str, *arguments: Any) -> Any:
+        self._check_open()
+        return self._client.ask(self._number, what, *arguments)
+
+    def _ask_number(self, what: str, *arguments: Any) -> int:
+        """Ask for what is a number."""
+        number: int = self._ask(what, *arguments)
+        return number
+
+    def _report(self, worker: int | str | None = None) -> None:
+        """Raise if something is lost of a worker, or with None of those that this thread has offered for."""
+        self._client.losses.report(self._client.reason, worker)
+
+    def num_accumulated(self) -> int:
+        return self._ask_number("num_accumulated")
+
+    @property
+    def global_step(self) -> int:
+        return self._ask_number("global_step")
+
+    def set_global_step(self, step: int) -> int:
+        return self._ask_number("set_global_step", step)
+
+    @property
+    def published_step(self) -> int:
+        step: int = self._ask("published_step")
+        self._report()
+        return step
+
+    def publish(self, step: int | None, *, only_raise: bool = False) -> int:
+        return self._ask_number("publish", step, only_raise)
+
+    def wait_published(self, step: int, timeout: float | None) -> int:
+        self._check_open()
+        self._report()
+        client, left = self._client, timeouts(timeout)
+
+        def call(seen: int) -> Any:
+            return client.coordinator.ask.remote(client.token, seen, self._number, "wait_published", step, next(left))
+
+        # With reports of losses: else the step might never come, as it waits for what is lost.
+        published: int = client.insist(call, on_void=self._report)
+        return published
+
+    def join(self, worker: int | str) -> bool:
+        is_elsewhere: bool = self._ask("join_worker", worker)
+        self._client.join(worker)
+        self._report(worker)
+        return is_elsewhere
+
+    def leave(self, worker: int | str) -> None:
+        with contextlib.suppress(UnavailableError, ClosedError):  # then it has left already
+            self._client.leave(worker)
+
+    def last_sequence(self, worker: int | str) -> int:
+        standing: Standing = self._ask("last_sequence", worker)
+        self._client.losses.take_over(worker, standing, threading.get_ident())
+        self._report(worker)
+        return standing.sequence
+
+    def num_accepted(self, worker: int | str) -> int:
+        return self._ask_number("num_accepted", worker)
+
+    @property
+    def num_workers(self) -> int:
+        return self._ask_number("num_workers")
+
+    @property
+    def num_undelivered(self) -> int:
+        self._taker.reclaim()
+        return self._ask_number("num_undelivered") + self._taker.num_kept
+
+    @property
+    def num_deferred(self) -> int:
+        return self._ask_number("num_deferred")
+
+    def discard(self) -> int:
+        return self._ask_number("discard")
+
+    def observe(self, num_rounds: int | None) -> None:
+        self._ask("observe", num_rounds)
+
+    def arrivals(self) -> ArrivalReport:
+        report: ArrivalReport = self._ask("arrivals")
+        return report
+
+    def state(self) -> dict[str, NDArray[Any]]:
+        self._taker.reclaim()
+        state: dict[str, NDArray[Any]] = self._ask("state")
+        return {name: own(array, np.dtype(array.dtype.str)) for name, array in state.items()}
+
+    def load_state(self, state: Mapping[str, Any]) -> None:
+        self._taker.reclaim()
+        self._ask("load_state", state)
+
+    def close(self, for_all: bool) -> int:
+        from ray.exceptions import RayError
+
+        if self._closed:
+            return 0
+        self._closed = True
+        count = self._taker.discard_kept()
+        if self._client.usable:
+            with contextlib.suppress(UnavailableError, ClosedError, RayError):
+                count += self._client.close(self._number, for_all=for_all)
+        return count
+
+    @property
+    def closed(self) -> bool:
+        if not self._closed and self._client.usable:
+            try:
+                self._closed = self._client.ask(self._number, "closed")
+            except ClosedError:
+                self._closed = True
+            except UnavailableError:
+                pass  # nobody knows
+        return self._closed or self._client.over

@@ -1,0 +1,116 @@
+"""How gradients are judged whose rows the shards hold."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from gradquorum.core.errors import CancelledError, GradQuorumError
+from gradquorum.core.host.host import RoundHost
+from gradquorum.core.rounds.waiters import Deadline, Handle
+from gradquorum.core.values.receipts import ApplyReceipt
+from gradquorum.targets.interface import Terms
+from gradquorum.targets.ray.coordinator.leases import Leases
+from gradquorum.targets.ray.coordinator.recovery import Incarnations
+from gradquorum.targets.ray.coordinator.sessions import Session
+from gradquorum.targets.ray.protocol.codec import PackedAnswers, pack_judged, unpack_offers
+from gradquorum.targets.ray.protocol.messages import Failure, Judged, Offer, Void
+
+__all__ = ["Offers"]
+
+_NO_VERSION = -1
+"""Of what has changed nothing."""
+
+
+class Offers:
+    """Judges what is offered. Nothing here changes after `__init__`. Only the coordinator's event loop calls this."""
+
+    def __init__(self, life: Incarnations, leases: Leases, *, may_wait: bool) -> None:
+        """Note who knows of the round and of its workers, and whether an offer may have to wait for room."""
+        self._life = life
+        self._leases = leases
+        self._may_wait = may_wait
+
+    async def judge(
+        self, by: tuple[Session, Handle] | None, token: bytes, offers: bytes, held: Sequence[Any]
+    ) -> PackedAnswers | Void:
+        """Judge gradients, packed, of a handle.
+
+        Args:
+            by: whose they are; None if they were offered to an incarnation that is over.
+            token: of the session.
+            offers: as `pack_offers` has packed them.
+            held: what the shards have answered that were sent the rows.
+
+        Returns:
+            What `unpack_judged` unpacks. A gradient whose answer is `Void` has not been judged, or that is forgotten.
+
+        Raises:
+            GradQuorumError: a shard could not hold them. None has been judged.
+            UnavailableError: they have been judged, and the round could not be saved.
+        """
+        life, incarnation, saving = self._life, self._life.incarnation, self._life.saving
+        for answer in held:
+            if type(answer) is Void:
+                if by is not None:
+                    life.end(answer.reason)  # we should have heard of that before: the rows are nowhere
+                return life.void()
+            if type(answer) is Failure:
+                raise answer.error
+        if by is None:
+            return life.void()
+        answers: list[Judged | Failure | Void] = []
+        versions = []
+        for offer in unpack_offers(token, offers):
+            is_over = incarnation != life.incarnation
+            answer, version = (life.void(), _NO_VERSION) if is_over else await self._judge(*by, offer)
+            answers.append(answer)
+            versions.append(version)
+        if saving is not None and not await saving.save():
+            is_saved = [version <= saving.version for version in versions]
+            answers = [answer if saved else life.void() for answer, saved in zip(answers, is_saved, strict=True)]
+        return life.void() if all(type(answer) is Void for answer in answers) else pack_judged(answers)
+
+    def withdraw(self, session: Session, number: int) -> None:
+        """Let a gradient wait for room no longer, or not be judged when it comes."""
+        shards, key, deadline = self._life.shards, (session.token, number), session.waiting.get(number)
+        if deadline is not None:
+            self._life.host.round.budget.end_wait(deadline)
+        elif key not in shards.leases:
+            session.given_up.append(number)
+            shards.freed.append((key, shards.everyone))  # it may never come
+
+    async def _judge(self, session: Session, handle: Handle, offer: Offer) -> tuple[Judged | Failure | Void, int]:
+        """Judge a gradient; return the answer, and the version of the round that has it."""
+        life, host, terms, incarnation = self._life, self._life.host, offer.terms, self._life.incarnation
+        parts: Any = offer.parts  # to the host gradients like any others, to be put in order by our reducers
+        lease = life.shards.offered(offer.key, offer.shards)
+        serial, number = host.round.serial, offer.key[1]
+        try:
+            if number in session.given_up:
+                raise CancelledError("apply was cancelled")
+            if terms.worker is not None:
+                self._leases.join(session, terms.worker)
+            if self._may_wait:
+                deadline = session.waiting[number] = Deadline(terms.timeout)
+                applied = await life.in_thread(_apply, host, handle, parts, terms, deadline)
+                if type(applied) is Void:
+                    return applied, _NO_VERSION
+            else:
+                applied = _apply(host, handle, parts, terms, None)
+        except (GradQuorumError, MemoryError) as error:
+            return Failure(error), _NO_VERSION
+        finally:
+            session.waiting.pop(number, None)
+            del lease
+        receipt, version = applied
+        if incarnation != life.incarnation:  # the round has been emptied: it does not say any more what was delivered
+            return Judged(receipt, serial, 0, None), version
+        marks = None if terms.worker is None else life.ground.known(terms.worker)
+        return Judged(receipt, serial, life.ground.known_serial(host.round.oldest_serial), marks), version
+
+
+def _apply(
+    host: RoundHost, handle: Handle, parts: Any, terms: Terms, deadline: Deadline | None
+) -> tuple[ApplyReceipt, int]:
+    return host.apply(handle, parts, terms, deadline), host.round.version

@@ -1,0 +1,75 @@
+"""Where on a Ray cluster a round is made, and how: `gradquorum.ray.Target`. Does not import Ray."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.inputs.arguments import check_choice, check_count
+from gradquorum.core.inputs.arrays import as_integer
+
+__all__ = ["Target"]
+
+
+class Target:
+    """Says where on a Ray cluster to create a round, and how. Can be pickled.
+
+    The first accumulator with a `shared_name` creates a *coordinator* actor for the round, and `num_shards` *shard*
+    actors for the gradients. Others with that name in the same Ray namespace attach to these, whatever target they
+    give.
+
+    Args:
+        num_shards: number of actors over which the ids are spread.
+        resources: what each shard requires of its node, as for `ray.remote`: ``{"num_cpus": 1, "memory": 2**30}``;
+            other names are custom resources. None requires nothing.
+        lifetime: None ends the round when no process that used it is left; ``"detached"`` keeps it until
+            ``close(for_all=True)``.
+        durability: with None, a round can become void when one of its actors dies. With ``"checkpoint"`` it never is: a
+            call that changes the round is answered once the whole round is in a file, which costs as much as it holds.
+        folder: where ``"checkpoint"`` keeps its files; it must be the same folder on all nodes. Needs the extra
+            ``checkpoint``.
+        bounds: None spreads ids by their hash. Ascending ids, one fewer than there are shards, give each shard a range:
+            shard i holds the ids from ``bounds[i - 1]`` to below ``bounds[i]``.
+
+    Raises:
+        InvalidArgumentError: an argument is invalid.
+    """
+
+    __slots__ = ("bounds", "durability", "folder", "lifetime", "num_shards", "resources")
+
+    def __init__(
+        self,
+        num_shards: int = 1,
+        resources: Mapping[str, Any] | None = None,
+        lifetime: str | None = None,
+        durability: str | None = None,
+        *,
+        bounds: Sequence[int] | None = None,
+        folder: str | os.PathLike[str] | None = None,
+    ) -> None:
+        self.num_shards = check_count("num_shards", num_shards)
+        check_choice("lifetime", lifetime, (None, "detached"))
+        check_choice("durability", durability, (None, "checkpoint"))
+        if (folder is None) is not (durability is None):
+            raise InvalidArgumentError(f"folder: expected one exactly with durability='checkpoint', got {folder!r}")
+        self.durability = durability
+        self.folder = None if folder is None else os.path.abspath(os.fspath(folder))
+        if resources is not None and not isinstance(resources, Mapping):
+            raise InvalidArgumentError(f"resources: expected a mapping or None, got {resources!r}")
+        self.resources = dict(resources or {})
+        self.lifetime = lifetime
+        self.bounds = None if bounds is None else tuple([as_integer("bounds", bound) for bound in bounds])
+        if self.bounds is not None and (
+            list(self.bounds) != sorted(set(self.bounds)) or len(self.bounds) != self.num_shards - 1
+        ):
+            raise InvalidArgumentError(
+                f"bounds: expected {self.num_shards - 1} ascending ids for {self.num_shards} shards, got {bounds!r}"
+            )
+
+    def __getstate__(self) -> tuple[None, dict[str, Any]]:  # the old protocols of pickle need it, as there are slots
+        return None, {name: getattr(self, name) for name in self.__slots__}
+
+    def __repr__(self) -> str:
+        return f"Target({', '.join(f'{name}={getattr(self, name)!r}' for name in self.__slots__)})"

@@ -1,0 +1,1 @@
+"""The messages between handles, the coordinator and the shards."""
