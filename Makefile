@@ -97,7 +97,7 @@ test: $(MAIN)/.group-test ## the tests, under five minutes
 
 # In three goes: many tests fork, which with JAX's threads beside them may deadlock, and those on Ray share a cluster.
 # JAX is loaded by test files of these already.
-OF_FRAMEWORKS := tests/facade tests/frameworks
+OF_FRAMEWORKS := tests/jax tests/tensorflow tests/torch
 run_tests_on_ray = $(ALL)/bin/python -m pytest tests $(PYTEST_SPREAD) --require-all -m "ray and not frameworks" \
                    $(OF_FRAMEWORKS:%=--ignore=%) $(PYTEST_ARGS)
 

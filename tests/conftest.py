@@ -184,7 +184,7 @@ def ray_cluster():
 @pytest.fixture(scope="session")
 def ray_pool(ray_cluster):
     """Actors that the tests take turns to use, so that each need not wait for its own to start."""
-    from tests.ray import pool
+    from tests.targets.ray import pool
 
     ray_cluster.cloudpickle.register_pickle_by_value(pool)  # what Ray starts does not know the tests
     return pool.Pool(ray_cluster)

@@ -1,0 +1,434 @@
+"""What a server may hold (`max_bytes`), how an apply waits for room in it, and what idle clients cost."""
+
+import os
+import signal
+import time
+
+import numpy as np
+import pytest
+
+import gradquorum as gq
+from benchmarks.bench_process import be_idle_clients
+from gradquorum.targets.interface import Terms
+from gradquorum.targets.process.client import session as client
+from gradquorum.targets.process.client.apply import Sender
+from gradquorum.targets.process.protocol import channel
+from gradquorum.targets.process.protocol import state as states
+from gradquorum.targets.process.server.budget import Room
+from gradquorum.targets.process.server.service import Service
+from tests.support import TIMEOUT, accept, num_blocked, wait_until
+from tests.targets.process.rows import ROWS, sparse
+from tests.targets.process.running import exit_code, start_connected
+
+
+def test_max_bytes_of_a_server_refuses_what_does_not_fit_and_loses_nothing(tmp_path):
+    with gq.Server(tmp_path / "server", max_bytes=100_000) as server:
+        acc, other = sparse(server.address, compact=False), sparse(server.address)
+        count = 0
+        with pytest.raises(gq.ResourceExhaustedError):
+            while count < 100:
+                accept(acc, np.arange(1000), ROWS)
+                count += 1
+        assert 1 <= count < 10
+        assert server._service.held_bytes <= 100_000  # with the block that the last one was copied from
+        with pytest.raises(gq.ResourceExhaustedError):
+            other.apply_grad(np.arange(1000), ROWS)
+        assert acc.num_accumulated() == count
+        taken = acc.take_grad(1, timeout=0)
+        assert taken.num_gradients == count
+        del taken
+        accept(other, np.arange(1000), ROWS)
+        with pytest.raises(gq.ResourceExhaustedError, match=r"no take can make room for it$"):
+            other.apply_grad(np.arange(10_000), np.ones((10_000, *ROWS.shape[1:]), np.float32))
+
+
+def test_max_bytes_of_a_server_may_be_any_integer_and_no_other_number():
+    with gq.Server(max_bytes=np.int64(100)) as server:
+        assert server._service.room.max_bytes == 100
+    with pytest.raises(gq.InvalidDTypeError, match="max_bytes: expected an integer, got 1000000000"):
+        gq.Server(max_bytes=1e9)
+
+
+def test_memory_lent_by_a_client_that_has_gone_counts_once(tmp_path):
+    with gq.Server(tmp_path / "server", max_bytes=600_000) as server:
+        service, rows = server._service, np.ones((9000, 4), np.float32)
+        hosted = server.accumulator("float32", (None, 4), "emb", compact=False)
+        accept(gq.attach("emb", server.address), np.arange(9000), rows)
+        held = service.held_bytes
+        assert held > rows.nbytes
+        client.client_of(server.address)._end(channel.BrokenChannel("as if it had died"))
+        wait_until(lambda: not service._links, "the end of its connections")
+        assert service.held_bytes == held
+        accept(gq.attach("emb", server.address), np.arange(9000), rows)
+        assert hosted.take_grad(2, timeout=0).num_gradients == 2
+
+
+def test_ids_of_gradients_that_are_lent_are_copied_and_count(tmp_path):
+    with gq.Server(tmp_path / "server") as server:
+        acc = gq.SparseConditionalAccumulator("float32", (None, 1), target=server.address, compact=False)
+        for _ in range(3):
+            accept(acc, np.arange(20_000), np.ones((20_000, 1), np.float32))
+        assert server._service.held_bytes >= server._service.memory.num_bytes + 3 * 20_000 * 8
+
+
+def test_what_rounds_hold_in_blocks_hides_no_copies(server, run_thread):
+    service, rows = server._service, np.ones((100_000, 4), np.float32)
+    acc, other = (sparse(server.address, compact=False) for _ in range(2))
+    run_thread(accept, other, np.arange(4000), rows[:4000]).result()
+    copied = service.held_bytes - service.memory.num_bytes
+    assert copied >= 4000 * (8 + 16)
+    for size in (100_000, 1, 6000):  # the last one is written to the block of the first
+        accept(acc, np.arange(size), rows[:size])
+        assert service.held_bytes >= service.memory.num_bytes + copied
+        acc.take_grad(1)
+        assert service.held_bytes >= service.memory.num_bytes + copied  # also while the round may be given back
+
+
+def test_gradient_that_comes_while_memory_is_counted_counts_once(server, monkeypatch):
+    service, rows, calls = server._service, np.ones((20_000, 4), np.float32), []
+    acc, all_rounds = sparse(server.address), service.rounds.all
+    for size in (20_000, 1):  # leaves a block that the next one is written to
+        accept(acc, np.arange(size), rows[:size])
+        acc.take_grad(1)
+
+    def all_rounds_later():
+        calls.append(1)
+        if len(calls) == 1:
+            accept(acc, np.arange(20_000), rows)
+        return all_rounds()
+
+    monkeypatch.setattr(service.rounds, "all", all_rounds_later)
+    held = service.held_bytes
+    assert acc.num_accumulated() == 1
+    assert held < 1.5 * service.memory.num_bytes
+
+
+@pytest.mark.parametrize(
+    ("num_rows", "error"),
+    [(20_000, gq.ResourceExhaustedError), (6000, gq.DeadlineExceededError)],
+    ids=["never fits", "has no time"],
+)
+def test_gradient_that_cannot_wait_for_rounds_on_their_way_is_refused_at_once(tmp_path, monkeypatch, num_rows, error):
+    looks = []
+    monkeypatch.setattr(Service, "settling_since", property(lambda service: looks.append(1) or len(looks) // 20 * 1e99))
+    rows = np.ones((20_000, 4), np.float32)
+    with gq.Server(tmp_path / "server", max_bytes=300_000) as server:
+        acc = sparse(server.address, on_full="block", compact=False)
+        accept(acc, np.arange(6000), rows[:6000])
+        with pytest.raises(error):
+            acc.apply_grad(np.arange(num_rows), rows[:num_rows], local_step=None, timeout=0)
+    assert looks == []
+
+
+def test_apply_waits_for_room_that_a_take_of_another_round_makes(tmp_path, run_thread):
+    rows = np.ones((20_000, 4), np.float32)
+    with gq.Server(tmp_path / "server", max_bytes=800_000) as server:
+        full, empty = (sparse(server.address, shared_name=name, on_full="block") for name in ("full", "empty"))
+        accept(full, np.arange(20_000), rows)
+        take = run_thread(empty.take_grad, 1)
+        wait_until(lambda: server._service.rounds._rounds["empty"].round._queue, "a waiting take")
+        call = run_thread(empty.apply_grad, np.arange(20_000), rows, timeout=TIMEOUT)
+        wait_until(lambda: server._service.room.wanting, "an apply that waits")
+        full.take_grad(1)
+        assert call.result()
+        assert take.result().num_gradients == 1
+
+
+def test_round_that_the_process_of_its_server_has_dropped_takes_no_room(tmp_path):
+    rows = np.ones((20_000, 4), np.float32)
+    with gq.Server(tmp_path / "server", max_bytes=800_000) as server:
+        acc, dropped = sparse(server.address), sparse(server)
+        accept(dropped, np.arange(20_000), rows)
+        del dropped
+        accept(acc, np.arange(20_000), rows)
+
+
+@pytest.mark.parametrize("on_full", ["raise", "block"])
+@pytest.mark.parametrize("size", [100, 20_000], ids=["inline", "lent"])
+def test_gradient_that_is_dropped_needs_no_room(tmp_path, on_full, size):
+    rows = np.ones((size, 4), np.float32)
+    with gq.Server(tmp_path / "server", max_bytes=size * 30) as server:
+        acc = sparse(server.address, on_full=on_full)
+        acc.set_global_step(2)
+        gradient = np.arange(size), rows
+        accept(acc, *gradient, worker=1, sequence=0)
+        again = acc.apply_grad(*gradient, local_step=2, worker=1, sequence=0, timeout=TIMEOUT)
+        late = acc.apply_grad(*gradient, local_step=1, worker=1, sequence=1, timeout=TIMEOUT)
+        assert (again.status, late.status) == (gq.ApplyStatus.DUPLICATE, gq.ApplyStatus.STALE)
+        with pytest.raises((gq.ResourceExhaustedError, gq.DeadlineExceededError)):
+            acc.apply_grad(*gradient, local_step=2, worker=1, sequence=2, timeout=0)
+
+
+def test_many_applies_that_wait_for_room_cost_little_more_than_one(tmp_path, monkeypatch, run_thread):
+    rows, looks, recall = np.ones((20_000, 4), np.float32), [], Service.recall
+    with gq.Server(tmp_path / "server", max_bytes=800_000) as server:
+        acc = sparse(server.address, on_full="block")
+        accept(acc, np.arange(20_000), rows)
+        calls = [run_thread(acc.apply_grad, np.arange(20_000), rows, local_step=None) for _ in range(12)]
+        wait_until(lambda: len(server._service.room.wanting) == 12, "applies that wait")
+        monkeypatch.setattr(Service, "recall", lambda service: looks.append(1) or recall(service))
+        began = time.monotonic()
+        time.sleep(0.5)
+        num_turns = (time.monotonic() - began) / 0.05
+        assert len(looks) < 4 * num_turns  # not one for each of them
+        count = 0
+        while count < 13:
+            count += acc.take_grad(1, timeout=TIMEOUT).num_gradients
+        assert all(call.result() for call in calls)
+
+
+@pytest.mark.parametrize("closed", ["handle", "server"])
+def test_close_cancels_an_apply_that_waits_for_room_in_the_server(tmp_path, run_thread, closed):
+    rows = np.ones((20_000, 4), np.float32)
+    with gq.Server(tmp_path / "server", max_bytes=800_000) as server:
+        acc = sparse(server.address, on_full="block")
+        accept(acc, np.arange(20_000), rows)
+        call = run_thread(acc.apply_grad, np.arange(20_000), rows, local_step=None)
+        wait_until(lambda: server._service.room.wanting, "an apply that waits")
+        (acc if closed == "handle" else server).close()
+        assert isinstance(call.error(), gq.CancelledError)
+
+
+def test_ctrl_c_of_an_apply_that_waits_for_room_in_the_server_leaves_nothing_that_counts_later(tmp_path, run_thread):
+    with gq.Server(tmp_path / "server", max_bytes=1_000_000) as server:
+        service, acc = server._service, sparse(server.address, on_full="block")
+        accept(acc, np.arange(1000), ROWS)
+        service.recall()
+        service.room.max_bytes = service.held_bytes
+
+        def interrupt():
+            wait_until(lambda: service.room.wanting, "an apply that waits")
+            os.kill(os.getpid(), signal.SIGINT)
+
+        call = run_thread(interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            acc.apply_grad([0], ROWS[:1], local_step=None)
+        call.result()
+        assert acc.take_grad(1).num_gradients == 1
+        wait_until(lambda: not service.room.wanting, "the end of the wait")
+        accept(acc, [0], ROWS[:1], timeout=TIMEOUT)  # there is room
+        assert acc.num_accumulated() == 1
+
+
+def test_blocks_that_idle_connections_would_keep_go_to_an_apply_that_waits(tmp_path, run_thread):
+    rows = np.ones((20_000, 4), np.float32)
+    with gq.Server(tmp_path / "server", max_bytes=1_200_000) as server:
+        acc = sparse(server.address, on_full="block")
+
+        def work():
+            return sum(bool(acc.apply_grad(np.arange(20_000), rows, local_step=None)) for _ in range(10))
+
+        calls = [run_thread(work) for _ in range(4)]
+        count = 0
+        while count < 40:
+            count += acc.take_grad(1, timeout=TIMEOUT).num_gradients
+        assert [call.result() for call in calls] == [10] * 4
+
+
+@pytest.mark.parametrize("on_full", ["raise", "block"])
+def test_memory_that_an_idle_worker_keeps_for_its_next_gradient_does_not_keep_others_out(tmp_path, on_full):
+    rows = np.ones((20_000, 4), np.float32)
+    with gq.Server(tmp_path / "server", max_bytes=1_000_000) as server:
+        acc = sparse(server.address, on_full=on_full)
+        for size in (20_000, 1):  # the answer to the second one says that the first one's memory is free
+            accept(acc, np.arange(size), rows[:size])
+            assert acc.take_grad(1).num_gradients == 1
+        idle = client.client_of(server.address).check_out()
+        assert [len(memory) for memory in idle.free.values()] == [server._service.held_bytes]
+        accept(acc, np.arange(20_000), rows, timeout=TIMEOUT)
+        client.client_of(server.address).check_in(idle)
+        assert acc.take_grad(1).num_gradients == 1
+        accept(acc, np.arange(20_000), rows, timeout=TIMEOUT)  # over the connection whose memory is gone
+        np.testing.assert_array_equal(acc.take_grad(1).values, rows)
+
+
+def test_gradient_that_is_lent_needs_no_room_beside_the_block_that_it_is_in(tmp_path, monkeypatch):
+    rows, offered, offer = np.ones((20_000, 4), np.float32), [], Sender._offer
+    monkeypatch.setattr(Sender, "_offer", lambda *arguments: offered.append(1) or offer(*arguments))
+    with gq.Server(tmp_path / "server", max_bytes=1_200_000) as server:  # two blocks
+        acc = sparse(server.address)
+        for _ in range(5):
+            accept(acc, np.arange(20_000), rows)
+            acc.take_grad(1)
+    assert len(offered) == 5  # none was written once more
+
+
+@pytest.mark.parametrize("size", [2000, 20_000], ids=["copied", "lent"])
+def test_gradient_that_is_written_to_memory_just_needed_elsewhere_is_written_once_more(server, monkeypatch, size):
+    acc, rows = sparse(server.address), np.arange(4.0 * size, dtype=np.float32).reshape(size, 4)
+    for count in (size, 1):
+        accept(acc, np.arange(count), rows[:count])
+        acc.take_grad(1)
+    offered, offer = [], Sender._offer
+
+    def offer_too_late(sender, connection, terms, parts, block, inline):
+        if not offered:
+            server._service.recall()
+        offered.append(block)
+        return offer(sender, connection, terms, parts, block, inline)
+
+    monkeypatch.setattr(Sender, "_offer", offer_too_late)
+    accept(acc, np.arange(size), rows)
+    assert len(offered) == 2
+    assert offered[0] != offered[1]
+    taken = acc.take_grad(1)
+    assert taken.num_gradients == 1
+    np.testing.assert_array_equal(taken.values, rows)
+
+
+def test_state_that_is_written_to_memory_just_needed_elsewhere_is_written_once_more(server, monkeypatch):
+    acc = sparse(server.address, compact=False)
+    for _ in range(2):
+        accept(acc, np.arange(1000), ROWS)
+    state, calls = acc.state_dict(), []
+    acc.take_grad(2)
+    accept(acc, np.arange(4000), np.ones((4000, 4), np.float32))  # leaves memory that is large enough
+    acc.take_grad(1)
+    write = states.write
+
+    def write_too_late(memory, arrays):
+        write(memory, arrays)
+        if not calls:
+            server._service.recall()
+        calls.append(len(memory))
+
+    monkeypatch.setattr(states, "write", write_too_late)
+    acc.load_state_dict(state)
+    assert acc.num_accumulated() == 2
+    assert len(calls) == 2
+
+
+def test_apply_is_not_refused_because_a_taken_round_becomes_final_while_it_looks_for_room(
+    tmp_path, monkeypatch, run_thread
+):
+    rows, held_bytes = np.ones((20_000, 4), np.float32), Service.held_bytes
+    with gq.Server(tmp_path / "server", max_bytes=800_000) as server:
+        acc, looks = sparse(server.address), []
+
+        def look_late(service):
+            held = held_bytes.fget(service)
+            looks.append(held)
+            if len(looks) == 3:  # the last one before the verdict
+                wait_until(lambda: service.settling_since == float("inf"), "a round that is final")
+            return held
+
+        accept(acc, np.arange(20_000), rows)
+        acc.take_grad(1)
+        monkeypatch.setattr(Service, "held_bytes", property(look_late))
+        assert run_thread(acc.apply_grad, np.arange(20_000), rows, local_step=None).result()
+        assert len(looks) > 3
+
+
+def test_apply_that_does_not_wait_for_takes_is_refused_although_others_go_on_taking(tmp_path, monkeypatch, run_thread):
+    monkeypatch.setattr(Service, "settling_since", property(lambda service: time.monotonic() - 0.1))
+    rows = np.ones((20_000, 4), np.float32)
+    with gq.Server(tmp_path / "server", max_bytes=800_000) as server:
+        acc = sparse(server.address)
+        accept(acc, np.arange(20_000), rows)
+        assert isinstance(run_thread(acc.apply_grad, np.arange(20_000), rows).error(), gq.ResourceExhaustedError)
+
+
+def test_apply_is_not_refused_because_another_one_is_cut_off_while_it_looks_for_room(tmp_path, monkeypatch, run_thread):
+    rows, expects_gradients = np.ones((19_000, 4), np.float32), Room._expects_gradients
+    with gq.Server(tmp_path / "server", max_bytes=1_200_000) as server:
+        service, acc = server._service, sparse(server.address, on_full="block")
+        accept(acc, np.arange(19_000), rows)
+        take = run_thread(acc.take_grad, 2)
+        wait_until(lambda: service.rounds.all()[0].round._queue, "a waiting take")
+        other = client.client_of(server.address).check_out()
+        acc._target._sender.block(other, rows.nbytes, Terms(None))
+        held = service.held_bytes
+
+        def look_late(self, room):
+            other.channel.close()
+            wait_until(lambda: service.held_bytes < held, "the end of the other one")
+            return expects_gradients(self, room)
+
+        monkeypatch.setattr(Room, "_expects_gradients", look_late)
+        accept(acc, np.arange(19_000), rows)
+        assert take.result().num_gradients == 2
+
+
+@pytest.mark.parametrize("on_full", ["raise", "block"])
+def test_state_waits_for_the_memory_of_a_round_that_has_just_been_taken(tmp_path, run_thread, on_full):
+    rows = np.ones((20_000, 4), np.float32)
+    with gq.Server(tmp_path / "server", max_bytes=1_000_000) as server:
+        acc, other = (sparse(server.address, on_full=on_full) for _ in range(2))
+        accept(acc, np.arange(20_000), rows)
+        state = acc.state_dict()
+        acc.take_grad(1)
+        run_thread(other.load_state_dict, state).result()
+        assert other.num_accumulated() == 1
+        with pytest.raises(gq.ResourceExhaustedError):
+            acc.load_state_dict(state)
+
+
+@pytest.mark.parametrize("size", [1000, 4000, 20_000])
+@pytest.mark.parametrize("quorum", [1, 3])
+def test_no_worker_is_refused_while_quorums_make_room_for_all(tmp_path, run_thread, size, quorum):
+    rows, sizes = np.ones((size, 4), np.float32), [size, 1, size, size // 2, 100, size]
+    needed = 30 * size * (1 if size == 20_000 else 2)  # a small gradient is copied
+    with gq.Server(tmp_path / "server", max_bytes=needed * (quorum + 1)) as server:
+        acc = sparse(server.address, on_full="block", compact=False)
+
+        def work():
+            return sum(bool(acc.apply_grad(np.arange(n), rows[:n], local_step=None)) for n in sizes)
+
+        calls = [run_thread(work) for _ in range(7)]
+        count = 0
+        while count < 42:
+            count += acc.take_grad(min(quorum, 42 - count), timeout=TIMEOUT).num_gradients
+        assert [call.result() for call in calls] == [6] * 7
+
+
+def test_memory_of_a_taken_round_is_free_soon_although_its_taker_goes_on_asking(tmp_path):
+    with gq.Server(tmp_path / "server") as server:
+        acc = sparse(server.address)
+        accept(acc, [0], ROWS[:1])
+        acc.take_grad(1)
+        wait_until(
+            lambda: acc.num_accumulated() == 0 and server._service.settling_since == float("inf"),
+            "a round that is final",
+        )
+
+
+def test_blocked_apply_waits_until_a_take_makes_room(server, run_thread):
+    acc = sparse(server.address, max_bytes=100_000, on_full="block", compact=False)
+    for _ in range(4):
+        accept(acc, np.arange(1000), ROWS)
+    call = run_thread(acc.apply_grad, np.arange(1000), ROWS, local_step=None)
+    wait_until(lambda: num_blocked(acc) == 1, "a blocked apply")
+    assert acc.take_grad(4, timeout=0).num_gradients == 4
+    assert call.result().step == 1
+
+
+@pytest.mark.parametrize("size", [100, 20_000], ids=["inline", "lent"])
+def test_apply_that_waits_for_its_server_and_then_for_its_round_has_one_timeout(monkeypatch, size):
+    def wait_until_it_is_late(self, link, hosted, handle, num_bytes, deadline, terms):
+        deadline.at = 0.0
+
+    rows = np.ones((20_000, 4), np.float32)
+    with gq.Server() as server:
+        acc = sparse(server.address, on_full="block", max_bytes=481_000, compact=False, engine="reference")
+        accept(acc, np.arange(20_000), rows)
+        monkeypatch.setattr(Room, "wait", wait_until_it_is_late)
+        began = time.monotonic()
+        with pytest.raises(gq.DeadlineExceededError):
+            acc.apply_grad(np.arange(size), rows[:size], local_step=None, timeout=20.0)
+        assert time.monotonic() - began < 10
+
+
+@pytest.mark.slow
+def test_200_idle_clients_cost_no_processor_time(server, name):
+    acc = gq.SparseConditionalAccumulator("float32", (5, 1), name, target=server.address)
+    process, connection = start_connected(be_idle_clients, server.address, name, 200, True, method="spawn")
+    assert connection.poll(300)
+    assert connection.recv() == "ready"
+    assert acc.num_accumulated() == 200
+    used, until = time.process_time(), time.monotonic() + 1.0
+    while time.monotonic() < until:
+        time.sleep(0.5)
+    assert time.process_time() - used < 0.5
+    connection.send(None)
+    assert exit_code(process) == 0
+    acc.close(for_all=True)

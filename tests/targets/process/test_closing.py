@@ -1,0 +1,401 @@
+"""What becomes of calls and handles while a server or a round is being closed, and of calls to a busy server."""
+
+import asyncio
+import gc
+import os
+import pickle
+import socket
+import time
+import weakref
+
+import numpy as np
+import pytest
+
+import gradquorum as gq
+from gradquorum.targets.process.client.session import Client
+from gradquorum.targets.process.client.target import ProcessTarget
+from gradquorum.targets.process.protocol import address as addresses
+from gradquorum.targets.process.protocol.channel import BrokenChannel, Channel
+from gradquorum.targets.process.server.sessions import Session
+from gradquorum.targets.process.server.take import Taking
+from tests.support import TIMEOUT, accept, cut_off, servers, wait_for_waiters, wait_until
+from tests.targets.process.leftovers import descriptors
+
+ROW = np.ones((1, 4), np.float32)
+
+
+@pytest.fixture
+def closing(tmp_path):
+    """A server of this test's own."""
+    with gq.Server(tmp_path / "server") as server:
+        servers[server.address] = server
+        yield server
+        del servers[server.address]
+
+
+def sparse(address, name="emb", **options):
+    return gq.SparseConditionalAccumulator("float32", (None, 4), name, target=address, **options)
+
+
+def during(monkeypatch, owner, step, when, call):
+    """Make a call just before or after the server takes a step of its close."""
+    original, outcomes = getattr(owner, step), []
+
+    def stepping(*arguments):
+        done = original(*arguments) if when == "after" else None
+        for _ in range(3):
+            try:
+                outcomes.append(call())
+            except gq.GradQuorumError as error:
+                outcomes.append(error)
+        return original(*arguments) if when == "before" else done
+
+    monkeypatch.setattr(owner, step, stepping)
+    return outcomes
+
+
+def test_close_cancels_all_takes_also_one_that_waits_behind_a_larger_one(tmp_path):
+    for _ in range(8):  # handles are closed in any order
+        with gq.Server(tmp_path / "server") as server:
+            first, second = (sparse(server.address) for _ in range(2))
+            accept(first, [0], ROW)
+            takes = [first.submit_take(2), second.submit_take(1)]
+        assert {type(take.exception(TIMEOUT)) for take in takes} == {gq.CancelledError}
+
+
+def test_state_after_a_take_by_a_coroutine_is_without_its_round(closing, monkeypatch):
+    acknowledge = Taking.acknowledge
+
+    def late(self):
+        time.sleep(0.1)
+        acknowledge(self)
+
+    async def take_and_look():
+        await acc.take_grad_async(1)
+        return acc.state_dict()
+
+    acc = sparse(closing.address)
+    accept(acc, [0], ROW)
+    monkeypatch.setattr(Taking, "acknowledge", late)
+    restored = gq.SparseConditionalAccumulator("float32", (None, 4))
+    restored.load_state_dict(asyncio.run(take_and_look()))
+    assert (restored.num_undelivered, restored.global_step) == (0, 1)
+
+
+STEPS = [("_place", "remove"), ("rounds", "close_all")]
+
+
+@pytest.mark.parametrize("when", ["before", "after"])
+@pytest.mark.parametrize(("part", "step"), STEPS)
+@pytest.mark.parametrize("what", ["ask", "apply", "ask over a new connection"])
+def test_call_while_the_server_closes_is_answered_or_closed(closing, monkeypatch, part, step, when, what):
+    acc = sparse(closing.address)
+    accept(acc, [0], ROW)
+
+    def call():
+        if what == "apply":
+            return acc.apply_grad([0], ROW, local_step=None)
+        if "new" in what:
+            for idle in acc._target._client._idle.values():
+                while idle:
+                    idle.pop().channel.close()
+        return acc.num_accumulated()
+
+    outcomes = during(monkeypatch, getattr(closing._service, part), step, when, call)
+    closing.close()
+    assert len(outcomes) == 3
+    errors = [outcome for outcome in outcomes if isinstance(outcome, Exception)]
+    assert {type(error) for error in errors} == {gq.ClosedError}
+    with pytest.raises(gq.ClosedError, match="server has been closed"):
+        acc.num_accumulated()
+
+
+@pytest.mark.parametrize(("part", "step"), STEPS)
+def test_take_that_waits_while_the_server_closes_is_cancelled(closing, run_thread, monkeypatch, part, step):
+    acc = sparse(closing.address)
+    call, future = run_thread(acc.take_grad, 1), acc.submit_take(1)
+    wait_for_waiters(acc, 2)
+    during(monkeypatch, getattr(closing._service, part), step, "before", acc.num_accumulated)
+    closing.close()
+    assert isinstance(call.error(), gq.CancelledError)
+    assert isinstance(future.exception(), gq.CancelledError)
+
+
+def test_take_does_not_wait_for_ever_behind_one_whose_event_loop_was_closed(closing, run_thread):
+    acc, loop = sparse(closing.address), asyncio.new_event_loop()
+    task = loop.create_task(acc.take_grad_async(5))
+    loop.run_until_complete(asyncio.sleep(0))
+    behind = run_thread(acc.take_grad, 1)
+    wait_for_waiters(acc, 2)
+    loop.close()
+    accept(acc, [0], ROW)
+    for link in closing._service.links():
+        link._busy_since = link._busy_since and 0.0  # as if it had waited for long
+        link.beat()
+    assert behind.result().num_gradients == 1
+    task._log_destroy_pending = False
+
+
+def test_client_that_is_about_to_say_hello_while_the_server_closes_is_told(closing, run_thread, monkeypatch):
+    show_key = Channel.show_key
+
+    def closing_first(channel, key):
+        wait_until(lambda: closing._service._links, "a connection")
+        run_thread(closing.close)
+        wait_until(lambda: closing._service.closing, "a server that closes")
+        show_key(channel, key)
+
+    monkeypatch.setattr(Channel, "show_key", closing_first)
+    with pytest.raises(gq.ClosedError, match="server has been closed"):
+        Client(closing.address)
+
+
+# Handles that were pickled
+
+
+@pytest.mark.parametrize("here", ["of the server", "over the socket"])
+def test_pickled_handle_of_a_closed_round_is_closed_and_makes_none(server, here):
+    acc = gq.SparseConditionalAccumulator(
+        "float32", (None, 4), f"pickled {here}", target=server if "server" in here else server.address
+    )
+    pickled = pickle.dumps(acc)
+    again = pickle.loads(pickled)
+    accept(again, [0], ROW)
+    assert acc.num_accumulated() == 1
+    acc.close(for_all=True)
+    with pytest.raises(gq.ClosedError, match="has been closed"):
+        pickle.loads(pickled)
+    with pytest.raises(gq.InvalidArgumentError, match="no such round"):
+        gq.attach(f"pickled {here}", server.address)
+
+
+def test_pickled_handle_at_a_new_server_is_closed(tmp_path):
+    path = tmp_path / "server"
+    with gq.Server(path) as server:
+        pickled = pickle.dumps(sparse(server.address))
+    with gq.Server(path) as server:
+        with pytest.raises(gq.ClosedError, match="never at this server"):
+            pickle.loads(pickled)
+        assert sparse(server.address).num_accumulated() == 0
+
+
+def test_pickled_handle_of_a_round_whose_name_another_has_is_refused(server):
+    acc = sparse(server.address, "renamed")
+    pickled = pickle.dumps(acc)
+    acc.close()
+    other = gq.SparseConditionalAccumulator("float64", (7, 1), "renamed", target=server.address)
+    with pytest.raises(gq.InvalidArgumentError, match="expected the spec it was made with") as caught:
+        pickle.loads(pickled)
+    assert "different: SparseSpec(float32, shape=(None, 4), MEAN). To begin anew" in str(caught.value)
+    other.close()
+
+
+# A full queue
+
+
+@pytest.fixture
+def full(tmp_path):
+    """A listener whose queue is full."""
+    path, clients = str(tmp_path / "socket"), []
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
+        listener.bind(path)
+        listener.listen(0)
+        try:
+            while True:
+                clients.append(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
+                clients[-1].setblocking(False)
+                clients[-1].connect(path)
+        except BlockingIOError:
+            yield path, listener
+        finally:
+            for client in clients:
+                client.close()
+
+
+def test_dial_when_the_queue_is_full_waits_for_its_turn(full, monkeypatch):
+    path, listener = full
+    naps = []
+
+    def accept_one(seconds):
+        naps.append(seconds)
+        listener.accept()[0].close()
+
+    monkeypatch.setattr(addresses.time, "sleep", accept_one)
+    with addresses.dial(path) as sock:
+        assert sock.getpeername() == path
+    assert len(naps) >= 1
+
+
+def test_dial_when_the_queue_stays_full_is_unavailable_after_the_deadline(full, monkeypatch):
+    path, _ = full
+    now = [0.0]
+    monkeypatch.setattr(addresses, "monotonic", lambda: now[0])
+    monkeypatch.setattr(addresses.time, "sleep", lambda seconds: now.append(now.pop() + 7.0))
+    with pytest.raises(gq.UnavailableError, match="no server"):
+        addresses.dial(path)
+    assert 30 <= now[0] < 45
+
+
+def test_server_closed_by_a_signal_handler_that_interrupts_its_close_is_closed_once(closing, monkeypatch):
+    acc = sparse(closing.address)
+    accept(acc, [0], ROW)
+    nested = []
+
+    def say_bye(session, original=Session.say_bye):
+        nested.append(closing.close())  # as a handler of a second SIGTERM does
+        original(session)
+
+    monkeypatch.setattr(Session, "say_bye", say_bye)
+    assert closing.close() == 1
+    assert nested == [0]
+    with pytest.raises(gq.ClosedError, match="server has been closed"):
+        acc.num_accumulated()
+
+
+def test_take_cut_off_after_its_connection_was_closed_writes_to_no_other_file(closing, monkeypatch, tmp_path):
+    acc = sparse(closing.address)
+    accept(acc, [0], ROW)
+    others = []
+
+    def acknowledge(self, connection):
+        number = connection.channel.fileno()
+        connection.channel.close()
+        others.append(os.open(tmp_path / "other", os.O_CREAT | os.O_RDWR))
+        if others[0] != number:
+            others.append(os.dup2(others[0], number))
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(ProcessTarget, "_acknowledge", acknowledge)
+    with pytest.raises(KeyboardInterrupt):
+        acc.take_grad(1)
+    for other in others:
+        os.close(other)
+    assert (tmp_path / "other").read_bytes() == b""
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # Ctrl-C in a callback is only printed
+def test_close_of_a_hosted_handle_that_ctrl_c_cut_off_at_any_function_is_finished_by_the_next(closing):
+    entry, was_cut_off = 0, True
+    while was_cut_off:
+        acc = closing.accumulator("float32", (None, 4), "emb")
+        accept(acc, [0], ROW)
+        take = acc.submit_take(2)
+        was_cut_off = cut_off(acc.close, entry)
+        acc.close()
+        assert isinstance(take.exception(TIMEOUT), gq.CancelledError), f"at function {entry}"
+        assert closing._service.rounds.all() == [], f"at function {entry}"
+        entry += 1
+    assert entry > 5
+
+
+def test_handle_whose_opening_ctrl_c_cut_off_does_not_keep_its_round(closing, monkeypatch):
+    kept = sparse(closing.address, "kept")
+    exchange = Client.exchange
+
+    def interrupted(*arguments, **options):
+        exchange(*arguments, **options)
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Client, "exchange", interrupted)
+        with pytest.raises(KeyboardInterrupt):
+            sparse(closing.address)
+    wait_until(lambda: len(closing._service.rounds.all()) == 1, "the end of the round")
+    assert kept.num_accumulated() == 0
+
+
+def test_round_that_nobody_holds_stays_although_ctrl_c_cuts_off_who_attaches(closing, monkeypatch):
+    acc = sparse(closing.address)
+    accept(acc, [0], ROW)
+    (hosted,) = closing._service.rounds.all()
+    for handle in tuple(hosted.handles):
+        closing._service.rounds.lose(hosted, handle)  # as when its client was killed
+
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(ProcessTarget, "__init__", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            gq.attach("emb", closing.address)
+    wait_until(lambda: not hosted.handles, "the end of the handle")
+    assert gq.attach("emb", closing.address).num_accumulated() == 1
+
+
+def test_session_is_looked_at_by_one_thread_at_a_time(closing, monkeypatch):
+    client, owned = Client(closing.address), []
+    readable = Channel.readable
+
+    def looking(channel, seconds):
+        owned.append(client._lock._is_owned())
+        return readable(channel, seconds)
+
+    monkeypatch.setattr(Channel, "readable", looking)
+    assert client.alive
+    client._end(BrokenChannel("it broke"))
+    assert not client.alive
+    assert owned == [True, True]
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # Ctrl-C in a callback is only printed
+def test_handle_whose_opening_ctrl_c_cut_off_at_any_function_does_not_keep_its_round(closing):
+    kept, made = sparse(closing.address, "kept"), []
+    entry, was_cut_off = 0, True
+    while was_cut_off:
+        kept.num_accumulated()  # so that there is a connection
+        was_cut_off = cut_off(lambda name=f"emb {entry}": made.append(sparse(closing.address, name)), entry)
+        while made:  # also if Python dropped the interrupt
+            made.pop().close()
+        kept.num_accumulated()  # takes with it what was dropped
+        wait_until(lambda: len(closing._service.rounds.all()) == 1, f"the end of the round, cut off at {entry},")
+        entry += 1
+    assert entry > 50
+
+
+def test_round_whose_last_handle_was_dropped_ends_although_its_process_makes_no_further_call(closing):
+    acc = sparse(closing.address)
+    accept(acc, [0], ROW)
+    del acc
+    gc.collect()
+    wait_until(lambda: not closing._service.rounds.all(), "the end of the round")
+
+
+def test_session_goes_on_although_the_release_of_a_dropped_handle_takes_long(closing):
+    acc = sparse(closing.address)
+    (anchor,) = [link for link in closing._service.links() if link._is_anchor]
+    anchor._busy_since = 0.0
+    anchor.beat()  # to whoever has waited for so long
+    assert acc._target._client.alive
+
+
+def test_connections_to_servers_that_have_been_closed_go_with_the_next_one():
+    counts = []
+    for _ in range(10):
+        with gq.Server() as server, sparse(server.address) as acc:
+            accept(acc, np.arange(1000), np.ones((1000, 4), np.float32))
+            acc.take_grad(1)
+        counts.append(len(descriptors()))
+    assert counts[-1] < counts[0] + 10  # each has three
+
+
+def test_round_that_is_over_is_not_kept_by_the_session_of_its_worker(closing):
+    kept, acc = sparse(closing.address, "kept"), sparse(closing.address)
+    accept(acc, [0], ROW, worker="w")
+    hosted = weakref.ref(closing._service.rounds._rounds["emb"])
+    acc.close()
+    del acc
+    kept.num_accumulated()  # takes with it what was dropped
+    gc.collect()
+    wait_until(lambda: hosted() is None, "the end of the round")
+
+
+def test_session_forgets_the_workers_of_rounds_that_others_have_closed(closing):
+    chief, _kept = sparse(closing.address), sparse(closing.address, "kept")
+    rounds = closing._service.rounds
+    hosted, kept = rounds._rounds["emb"], rounds._rounds["kept"]
+    session = Session(rounds, b"another process", None)
+    session.join(hosted, "w")
+    chief.close()
+    assert hosted.closed
+    session.release(session.add(kept, kept.round.open()))
+    assert not session._leases

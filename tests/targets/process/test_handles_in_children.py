@@ -1,0 +1,101 @@
+"""Handles that are given to child processes, and those that a fork copies."""
+
+import signal
+import subprocess
+import sys
+
+import pytest
+
+import gradquorum as gq
+from tests.support import TIMEOUT, assert_rows, wait_until
+from tests.targets.process import children
+from tests.targets.process.running import exit_code, hear, start, start_connected
+
+
+@pytest.mark.parametrize("method", ["spawn", "forkserver"])
+@pytest.mark.parametrize("here", ["of the server", "over the socket"])
+def test_handle_given_to_a_child_is_on_the_same_round(server, method, here):
+    target = server if here == "of the server" else server.address
+    acc = gq.SparseConditionalAccumulator("float32", (5, 1), target=target)
+    processes = [start(children.apply_once, acc, value, method=method) for value in (1.0, 3.0)]
+    assert [exit_code(process) for process in processes] == [0, 0]
+    assert_rows(acc.take_grad(2, timeout=0), [3], [2.0])
+
+
+@pytest.mark.parametrize("own_server", [False, True])
+def test_threads_of_a_child_keep_their_handles_and_server_after_its_target_has_returned(server, own_server):
+    process, connection = start_connected(children.apply_in_a_late_thread, None if own_server else server.address)
+    assert hear(connection) is True
+    assert exit_code(process) == 0
+
+
+FORK = """
+import os, sys
+import gradquorum as gq
+server = gq.Server()
+acc = gq.SparseConditionalAccumulator("float32", (5, 1), "forked", target=server.address)
+mine = server.accumulator("float32", (5, 1), "forked")
+acc.apply_grad([0], [[1.0]])
+group = gq.SparseConditionalAccumulator("float32", target=server.address, expected_workers=1, max_per_worker=1)
+worker = gq.SyncReplicas(group, 1, num_workers=1, update=print).worker(0)
+child = os.fork()
+if child == 0:
+    status = 0
+    calls = [lambda: acc.apply_grad([0], [[1.0]]), lambda: acc.take_grad(1, timeout=0), acc.num_accumulated,
+             lambda: acc.submit_take(1), acc.publish, acc.discard, lambda: acc.wait_published(1, timeout=0),
+             mine.num_accumulated, lambda: mine.close(for_all=True), lambda: list(worker)]
+    for number, call in enumerate(calls):
+        try:
+            call()
+            status = 10 + number
+        except gq.ClosedError as error:
+            if "fork" not in str(error):
+                status = 30
+    again = gq.SparseConditionalAccumulator("float32", (5, 1), "forked", target=server.address)
+    again.apply_grad([0], [[3.0]])
+    os._exit(status)
+status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+print(status, acc.take_grad(2, timeout=10).values[0, 0], acc.global_step)
+"""
+
+
+def test_fork_after_use_raises_in_the_child_where_a_new_handle_works():
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORK]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert done.stdout.split() == ["0", "2.0", "1"], done.stderr
+
+
+FORK_WHILE_CONNECTING = """
+import os, signal, sys, threading
+import gradquorum as gq
+from gradquorum.targets.process.protocol.channel import Channel
+
+connecting, forked, show_key = threading.Event(), threading.Event(), Channel.show_key
+
+def show_key_later(channel, key):
+    connecting.set()
+    assert forked.wait(60)
+    show_key(channel, key)
+
+Channel.show_key = show_key_later
+thread = threading.Thread(target=lambda: gq.attach("emb", sys.argv[1]).apply_grad([0], [[1.0]], worker="w"))
+thread.start()
+assert connecting.wait(60)
+if os.fork() == 0:
+    os.read(0, 1)  # until the test lets go
+    os._exit(0)
+forked.set()
+thread.join()
+print("applied", flush=True)
+os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+def test_process_that_forked_while_a_thread_connected_has_gone_when_it_is_killed(tmp_path):
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORK_WHILE_CONNECTING]
+    with gq.Server(tmp_path / "server") as server:
+        acc = server.accumulator("float32", (5, 1), "emb")
+        with subprocess.Popen([*command, server.address], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+            assert process.stdout.readline() == b"applied\n"
+            assert process.wait(TIMEOUT) == -signal.SIGKILL
+            wait_until(lambda: acc.num_workers == 0, "the worker to leave")  # its child lives

@@ -1,0 +1,241 @@
+"""Shared memory: sealed, counted, and gone with its last user; blocks that are never written to while they are read."""
+
+import gc
+import io
+import mmap
+import os
+import sys
+
+import ml_dtypes
+import numpy as np
+import pytest
+
+import gradquorum as gq
+from gradquorum.core.system.memfd import map_private, map_shared
+from tests.targets.process.leftovers import descriptors
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="several processes need Linux")
+if sys.platform == "linux":
+    import fcntl
+    import resource
+
+    from gradquorum.targets.process.protocol.layout import LEND_FROM_BYTES, num_bytes_of, write, write_file
+    from gradquorum.targets.process.protocol.memory import SharedMemory, as_bytes, make_memory
+    from gradquorum.targets.process.server.buffers import Blocks
+
+
+@pytest.fixture(params=["as it is", "as conda's"])
+def python(request, monkeypatch):
+    """Takes away what a Python lacks that was built for an old C library."""
+    if request.param == "as conda's":
+        for module in (os, fcntl):
+            for name in dir(module):
+                if name.startswith(("memfd_", "MFD_", "F_SEAL_", "F_ADD_SEALS")):
+                    monkeypatch.delattr(module, name)
+
+
+@pytest.fixture
+def descriptor(python):
+    found = make_memory(8192)
+    yield found
+    os.close(found)
+
+
+@pytest.mark.parametrize("size", [0, 4096, 8191, 8193, 1 << 20])
+def test_sealed_memory_neither_shrinks_nor_grows(descriptor, size):
+    with pytest.raises(OSError):
+        os.ftruncate(descriptor, size)
+    assert os.fstat(descriptor).st_size == 8192
+
+
+def test_memory_is_not_inherited_and_none_is_made_without_a_free_descriptor(descriptor):
+    assert not os.get_inheritable(descriptor)
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))  # those that are open stay so
+    try:
+        with pytest.raises(gq.ResourceExhaustedError, match="Too many open files"):
+            make_memory(8192)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+
+def test_shared_mappings_see_each_other_and_a_private_one_does_not_write_through(descriptor):
+    one, two, private = map_shared(descriptor, 8192), map_shared(descriptor, 8192), map_private(descriptor, 8192)
+    one[0] = 7
+    assert (two[0], private[0]) == (7, 7)
+    private[0] = 8
+    assert (one[0], private[0]) == (7, 8)
+
+
+@pytest.mark.parametrize("num_bytes", [1 << 50, 1 << 62, 1 << 70])
+def test_memory_that_is_not_there_is_refused(num_bytes):
+    with pytest.raises(gq.ResourceExhaustedError) as caught:
+        make_memory(num_bytes)
+    assert caught.value.needed_bytes == num_bytes
+
+
+def test_memory_is_made_where_nothing_says_how_much_is_available(monkeypatch):
+    meminfo = "MemTotal: 1 kB\n"  # without MemAvailable
+    monkeypatch.setattr(
+        "gradquorum.targets.process.protocol.memory.open", lambda _: io.StringIO(meminfo), raising=False
+    )
+    os.close(make_memory(1 << 24))
+
+
+def test_memory_is_counted_while_it_is_mapped():
+    memory = SharedMemory()
+    mapping, descriptor = memory.make(4096)
+    os.close(descriptor)
+    array = as_bytes(mapping)[10:20]
+    del mapping
+    assert memory.num_bytes == 4096
+    del array
+    assert memory.num_bytes == 0
+
+
+@pytest.mark.parametrize("most", [5, 1 << 30], ids=["in pieces", "at once"])
+def test_arrays_lie_in_a_file_as_they_do_in_memory(most, monkeypatch):
+    pwrite = os.pwrite
+    monkeypatch.setattr(os, "pwrite", lambda descriptor, data, at: pwrite(descriptor, data[:most], at))
+    table = np.arange(60).reshape(6, 10)
+    arrays = [table.astype(ml_dtypes.bfloat16), np.array(2j), table.T, np.ones((3, 0)), table[0, ::3], np.ones(0)]
+    expected = bytearray(num_bytes_of(arrays))
+    write(expected, arrays)
+    with open(write_file(arrays), "rb") as file:
+        assert file.read() == expected
+
+
+def test_failed_writing_leaves_no_descriptor(monkeypatch):
+    def fail(*args):
+        raise OSError("no room")
+
+    before = [path for path in descriptors() if "memfd" in path]
+    monkeypatch.setattr(os, "pwrite", fail)
+    with pytest.raises(OSError, match="no room"):
+        write_file([np.ones(3)])
+    assert [path for path in descriptors() if "memfd" in path] == before
+
+
+def test_failed_mapping_leaves_no_descriptor(monkeypatch):
+    def fail(*args, **options):
+        raise OSError("no address space")
+
+    before = [path for path in descriptors() if "memfd" in path]
+    monkeypatch.setattr(mmap, "mmap", fail)
+    with pytest.raises(gq.ResourceExhaustedError):
+        SharedMemory().make(4096)
+    assert [path for path in descriptors() if "memfd" in path] == before
+
+
+def test_small_block_is_free_with_the_answer_and_never_in_use():
+    blocks = Blocks()
+    number = blocks.add(mmap.mmap(-1, LEND_FROM_BYTES - 1))
+    memory = blocks.read(number)
+    assert (blocks.num_in_use, blocks.lent_bytes) == (0, 0)
+    blocks.mark_lent(number, 96)  # cannot be
+    blocks.reclaim()  # in another thread: the client has not been told that it is free, and it is read
+    assert (blocks.num_in_use, blocks.lent_bytes, blocks.reclaimed()) == (0, 0, ())
+    assert (blocks.freed(), blocks.freed()) == ((number,), ())
+    assert np.shares_memory(blocks.read(number), memory)
+    memory[5] = 7
+    copy = blocks.take_back(number)
+    assert copy[5] == 7 and not np.shares_memory(copy, memory)
+    for call in (blocks.read, blocks.take_back):
+        with pytest.raises(ValueError):
+            call(number)
+
+
+def test_small_block_that_was_dropped_is_no_more():
+    blocks = Blocks()
+    number = blocks.add(mmap.mmap(-1, 4096))
+    blocks.drop([number, 99])
+    with pytest.raises(ValueError):
+        blocks.read(number)
+
+
+def test_block_is_free_once_nothing_reads_it():
+    blocks = Blocks()
+    number = blocks.add(mmap.mmap(-1, LEND_FROM_BYTES))
+    view = blocks.read(number)[64:128].view(np.float32).reshape(4, 4)
+    gc.collect()
+    assert (blocks.freed(), blocks.num_in_use, blocks.lent_bytes) == ((), 1, 0)  # it may yet be copied
+    blocks.mark_lent(number, 96)
+    assert blocks.lent_bytes == 96
+    del view
+    blocks.mark_lent(number, 96)  # too late
+    assert (blocks.num_in_use, blocks.lent_bytes) == (0, 0)
+    assert blocks.freed() == (number,)
+    assert blocks.freed() == ()
+
+
+def test_four_blocks_are_lent_at_first_and_one_more_for_each_sixteen_copies_up_to_eight():
+    blocks, lent, num_copied, copied_before = Blocks(), [], 0, []
+    for _ in range(200):
+        memory = blocks.read(blocks.add(mmap.mmap(-1, LEND_FROM_BYTES)))
+        if blocks.admit_loan():
+            lent.append(memory)
+            copied_before.append(num_copied)
+        else:
+            num_copied += 1
+        del memory
+    assert copied_before == [0, 0, 0, 0, 16, 32, 48, 64]
+    lent.clear()  # as by a take: the next round has all eight at once
+    for _ in range(8):
+        lent.append(blocks.read(blocks.add(mmap.mmap(-1, LEND_FROM_BYTES))))
+        assert blocks.admit_loan()
+
+
+def test_block_in_use_can_be_neither_offered_again_nor_taken_back():
+    blocks = Blocks()
+    number = blocks.add(mmap.mmap(-1, LEND_FROM_BYTES))
+    memory = blocks.read(number)
+    for call in (blocks.read, blocks.take_back):
+        with pytest.raises(ValueError):
+            call(number)
+    blocks.drop([number, 99])
+    del memory
+    assert blocks.freed() == (number,)
+    blocks.drop([number])
+    with pytest.raises(ValueError):
+        blocks.read(number)
+
+
+def test_reclaimed_block_is_no_more_and_its_pages_are_gone():
+    blocks = Blocks()
+    descriptor = make_memory(LEND_FROM_BYTES)
+    clients = map_shared(descriptor, LEND_FROM_BYTES)
+    clients[0] = 7
+    number, kept = blocks.add(map_shared(descriptor, LEND_FROM_BYTES)), blocks.add(mmap.mmap(-1, LEND_FROM_BYTES))
+    reading = blocks.read(kept)
+    del reading  # freed as well, and the client is told so: it may be writing there
+    assert blocks.freed() == (kept,)
+    memory = blocks.read(number)
+    blocks.reclaim()  # not while it is read
+    assert memory[0] == 7
+    del memory
+    blocks.reclaim()
+    assert (blocks.freed(), blocks.reclaimed(), blocks.reclaimed()) == ((), (number,), ())
+    assert os.fstat(descriptor).st_blocks == 0
+    assert clients[0] == 0
+    assert blocks.read(kept).nbytes == LEND_FROM_BYTES
+    os.close(descriptor)
+
+
+@pytest.mark.parametrize("num_bytes", [4096, LEND_FROM_BYTES])
+def test_recalled_block_is_no_more_unless_it_was_asked_for_or_is_read(num_bytes):
+    blocks = Blocks()
+    asked_for, read, free = (blocks.add(mmap.mmap(-1, num_bytes)) for _ in range(3))
+    memory = blocks.read(free)
+    del memory
+    assert blocks.freed() == (free,)
+    reading = blocks.read(read)
+    blocks.recall()
+    assert blocks.is_awaited
+    assert (blocks.read(free), blocks.take_back(free)) == (None, None)
+    assert blocks.reclaimed() == (free,)
+    for call in (blocks.read, blocks.take_back):
+        with pytest.raises(ValueError):  # the client has heard that it is no more
+            call(free)
+    assert blocks.read(asked_for) is not None
+    assert not blocks.is_awaited
+    assert reading.nbytes == num_bytes

@@ -1,0 +1,82 @@
+"""The clusters that this project starts talk to nothing but this machine, and leave the user's home alone."""
+
+import ipaddress
+import json
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[3]
+
+# Every Python process of the cluster loads this. It stops what would leave the machine, and writes it down.
+WATCH = """
+import os, socket, sys
+
+def watch(event, arguments):
+    if event == "socket.getaddrinfo":
+        host = arguments[0]
+    elif event in ("socket.connect", "socket.sendto") and isinstance(arguments[1], tuple):
+        host = arguments[1][0]
+    else:
+        return
+    if host not in (None, "localhost", "127.0.0.1", "::1", socket.gethostname()):
+        with open(os.environ["WATCH_LOG"], "a") as log:
+            print("left the machine:", host, sys.argv[0], file=log)
+        raise OSError("not this machine")
+
+sys.addaudithook(watch)
+with open(os.environ["WATCH_LOG"], "a") as log:
+    print("watched:", *sys.orig_argv[1:3], file=log)
+"""
+
+PROGRAM = """
+import json, os, pathlib, time
+import ray  # before the helper, as a user's program may
+import psutil  # comes with Ray
+from gradquorum.targets.ray.local_cluster import local_cluster
+
+before = dict(os.environ)
+with local_cluster(num_cpus=1, object_store_memory=100 << 20):
+    ray.get(ray.remote(lambda: 0).remote())
+    log = pathlib.Path(ray._private.worker._global_node.get_logs_dir_path(), "dashboard.log")
+    while "Usage reporting is" not in log.read_text():  # said right after the moment at which Ray would ask
+        time.sleep(0.1)
+    processes = [psutil.Process(), *psutil.Process().children(recursive=True)]
+    sockets = [one for process in processes if process.is_running() for one in process.net_connections()]
+    print(json.dumps({
+        "nodes": [node["NodeManagerAddress"] for node in ray.nodes()],
+        "addresses": sorted({one.laddr.ip for one in sockets}),
+        "reports": "Usage reporting is disabled" not in log.read_text(),
+        "changed": [name for name in before if os.environ.get(name) != before[name]],
+    }))
+"""
+
+
+@pytest.mark.ray
+def test_cluster_stays_on_loopback_asks_nobody_and_leaves_the_home_folder_empty(tmp_path):
+    home, log = tmp_path / "home", tmp_path / "log"
+    home.mkdir()
+    (tmp_path / "sitecustomize.py").write_text(WATCH)
+    environment = {**os.environ, "HOME": str(home), "PYTHONPATH": str(tmp_path), "WATCH_LOG": str(log)}
+    done = subprocess.run([sys.executable, "-c", PROGRAM], env=environment, capture_output=True, text=True, timeout=200)
+    assert done.returncode == 0, done.stderr
+    seen = json.loads(done.stdout.splitlines()[-1])
+    addresses = [ipaddress.ip_address(address.removeprefix("::ffff:")) for address in seen.pop("addresses")]
+    assert addresses
+    assert [address for address in addresses if not address.is_loopback] == []
+    assert seen == {"nodes": ["127.0.0.1"], "reports": False, "changed": []}
+    assert "dashboard.py" in log.read_text()  # the process that would ask was watched
+    assert "left the machine" not in log.read_text()
+    assert list(home.iterdir()) == []
+
+
+def test_nothing_else_starts_a_cluster():
+    files = [file for folder in ("src", "tests", "benchmarks") for file in (ROOT / folder).rglob("*.py")]
+    starts = re.compile(r"^\s*(\w+ = )?ray\.init\(|cluster_utils", re.MULTILINE)
+    found = {file.name for file in files if starts.search(file.read_text()) and file != Path(__file__)}
+    # `chaos.py` starts its nodes inside `confined`; `cluster.py` connects a user's program that has not done so itself.
+    assert found == {"local_cluster.py", "chaos.py", "cluster.py"}
