@@ -16,7 +16,8 @@ import numpy as np
 import gradquorum as gq
 from benchmarks.measure import Timing, cell, digits, no_garbage_collection
 from benchmarks.report import Floor, Options, Report, table
-from gradquorum.core.engine import ReducerSpec, get_engine
+from gradquorum.core.engine import get_engine
+from gradquorum.core.engine.records import ReducerSpec
 from gradquorum.core.rounds.records import Contribution
 from gradquorum.core.rounds.round import Round
 from gradquorum.core.rounds.waiters import Ticket

@@ -13,7 +13,8 @@ import numpy as np
 from benchmarks.cases import Gradient
 from benchmarks.measure import digits
 from gradquorum import SparseConditionalAccumulator
-from gradquorum.core.engine import ReducerSpec, get_engine
+from gradquorum.core.engine import get_engine
+from gradquorum.core.engine.records import ReducerSpec
 from gradquorum.core.host.host import RoundHost
 from gradquorum.core.rounds.round import Round
 

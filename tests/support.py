@@ -15,7 +15,8 @@ import pytest
 
 import gradquorum as gq
 import gradquorum.core.engine
-from gradquorum.core.engine import ReducerSpec, get_engine
+from gradquorum.core.engine import get_engine
+from gradquorum.core.engine.records import ReducerSpec
 from gradquorum.targets.local import LocalTarget
 
 TARGETS = ["local", "process"] if sys.platform == "linux" else ["local"]

@@ -8,10 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 from gradquorum._version import __version__
 from gradquorum.api import legacy_names as _legacy_names
-from gradquorum.api.accumulator_base import ConditionalAccumulatorBase
-from gradquorum.api.accumulators import ConditionalAccumulator, SparseConditionalAccumulator
+from gradquorum.api.accumulators import ConditionalAccumulator, ConditionalAccumulatorBase, SparseConditionalAccumulator
 from gradquorum.api.connect import attach, connect
-from gradquorum.api.groups import AccumulatorGroup, GroupGradient
+from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.core.engine import engine_name
 from gradquorum.core.errors import (
     CancelledError,
@@ -26,7 +25,7 @@ from gradquorum.core.errors import (
 )
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.inputs.staleness import Defer, Weighted, Window
-from gradquorum.core.values.gradients import IndexedSlices, SparseGradient
+from gradquorum.core.values.gradients import GroupGradient, IndexedSlices, SparseGradient
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 from gradquorum.training import SyncReplicas
 

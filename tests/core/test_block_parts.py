@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 from numpy.lib.stride_tricks import as_strided
 
-from gradquorum.core.engine import ReducerSpec, get_engine
-from gradquorum.core.engine.records import DenseParts, SparseParts
+from gradquorum.core.engine import get_engine
+from gradquorum.core.engine.records import DenseParts, ReducerSpec, SparseParts
 from tests.support import assert_same_bits, available_engines, flushed_subnormals
 
 pytestmark = pytest.mark.skipif("native" not in available_engines(), reason="needs both engines")

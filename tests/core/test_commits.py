@@ -1,4 +1,4 @@
-"""The rule of `gradquorum.core.rounds.takes`: nothing of the user's can run within a commit."""
+"""The rule of `gradquorum.core.rounds.round`: nothing of the user's can run within a commit."""
 
 import dis
 import inspect
@@ -6,14 +6,14 @@ import inspect
 import pytest
 
 from gradquorum.core.rounds import round as round_module
-from gradquorum.core.rounds import takes, waiters
+from gradquorum.core.rounds import waiters
 
 MARK = "# Commit."
 
 
 def commits():
     """Yield the methods that commit, and the line of each commit."""
-    for module in (takes, round_module, waiters):
+    for module in (round_module, waiters):
         for _, owner in inspect.getmembers(module, inspect.isclass):
             for name, method in vars(owner).items():
                 if owner.__module__ != module.__name__ or not inspect.isfunction(method):

@@ -5,7 +5,7 @@ import sys
 import numpy as np
 import pytest
 
-from gradquorum.core.engine.interface import ReducerSpec
+from gradquorum.core.engine.records import ReducerSpec
 from gradquorum.core.engine.reference import ReferenceEngine
 
 native_module = pytest.importorskip("gradquorum.core.engine.native", exc_type=ImportError)

@@ -7,8 +7,8 @@ import weakref
 import numpy as np
 import pytest
 
-from gradquorum.core.engine.interface import ReducerSpec
 from gradquorum.core.engine.partition import parts_of, values_at
+from gradquorum.core.engine.records import ReducerSpec
 from gradquorum.core.engine.reference import ReferenceEngine
 from tests.fuzz.hostile import BFLOAT16, MEANS, PAIRS, layout, numbers, real, same_bits
 

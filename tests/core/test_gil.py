@@ -7,7 +7,8 @@ import time
 import numpy as np
 import pytest
 
-from gradquorum.core.engine import ReducerSpec, get_engine
+from gradquorum.core.engine import get_engine
+from gradquorum.core.engine.records import ReducerSpec
 from tests.support import TIMEOUT, available_engines
 
 pytestmark = pytest.mark.skipif("native" not in available_engines(), reason="NumPy decides for the reference engine")

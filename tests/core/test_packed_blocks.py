@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.core.engine import ReducerSpec, get_engine
+from gradquorum.core.engine import get_engine
+from gradquorum.core.engine.records import ReducerSpec
 from tests.support import assert_same_bits, available_engines
 
 pytestmark = [

@@ -6,7 +6,7 @@ import math
 import numpy as np
 
 from gradquorum import _native
-from gradquorum.core.engine.interface import ReducerSpec
+from gradquorum.core.engine.records import ReducerSpec
 from gradquorum.core.engine.reference import ReferenceEngine
 from tests.fuzz.boundary import check
 from tests.fuzz.hostile import (

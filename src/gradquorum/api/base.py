@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import concurrent.futures
+import itertools
 import logging
+import os
+import sys
 import time
 import warnings
 import weakref
-from typing import Any, Self, TypeVar, cast
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Generator, Iterable, Mapping
+from typing import Any, Generic, Self, TypeVar, cast
 
-from gradquorum.api.keeping import Keeping
-from gradquorum.api.taking import Taking
+from numpy.typing import NDArray
+
 from gradquorum.core.errors import (
     CancelledError,
     ClosedError,
@@ -27,16 +33,16 @@ from gradquorum.core.inputs.arguments import (
     check_weight,
     check_worker,
 )
-from gradquorum.core.inputs.arrays import MAX_INT64, as_integer
+from gradquorum.core.inputs.arrays import MAX_INT64, as_integer, in_native_order
 from gradquorum.core.inputs.specs import REDUCTIONS, EngineName, Options, RoundSpec
 from gradquorum.core.inputs.validation import CheckedGradient
-from gradquorum.core.rounds.waiters import Deadline
+from gradquorum.core.rounds.arrivals import ArrivalReport
+from gradquorum.core.rounds.records import Merged, Terms
+from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
-from gradquorum.targets.factory import open_target
+from gradquorum.targets.factory import open_shared, open_target
 from gradquorum.targets.futures import LongWait
-from gradquorum.targets.interface import AbstractTarget, Terms
-
-__all__ = ["AbstractAccumulator", "make_options"]
+from gradquorum.targets.interface import AbstractTarget
 
 R = TypeVar("R")
 
@@ -46,7 +52,7 @@ _LOOK_SECONDS = 0.01
 _logger = logging.getLogger("gradquorum")
 
 
-class AbstractAccumulator(Taking[R], Keeping):
+class AbstractAccumulator(ABC, Generic[R]):
     """A handle on a round whose takes return an `R`.
 
     Threads: all methods may be called from any number of threads. In a forked child they raise `ClosedError`. A handle
@@ -71,7 +77,7 @@ class AbstractAccumulator(Taking[R], Keeping):
         self._needs_worker = spec.options.needs_worker
         self._weight_dtypes = [dtype for dtype in spec.weight_dtypes() if dtype is not None]
 
-    # What subclasses build on
+    # Applies
 
     def _apply(
         self,
@@ -149,7 +155,84 @@ class AbstractAccumulator(Taking[R], Keeping):
             stacklevel=level_of_caller(),
         )
 
-    # Public
+    # Takes
+
+    @abstractmethod
+    def _build(self, merged: Merged) -> R:
+        """Return what a take returns."""
+
+    def _take(self, num_required: Any, timeout: float | None, exact: bool) -> R:
+        number = self._check_take(num_required, exact)
+        return self._target.take(number, check_timeout(timeout), exact, self._build)
+
+    def _take_with_step(self, num_required: int, timeout: float | None) -> tuple[R, int]:
+        """Take, and return the round's step as well, which an array does not say."""
+        number = self._check_take(num_required, exact=False)
+        return self._target.take(number, timeout, False, lambda merged: (self._build(merged), merged.step))
+
+    async def _take_async(self, num_required: Any, timeout: float | None, exact: bool) -> R:
+        number = self._check_take(num_required, exact)
+        return await self._target.take_async(number, check_timeout(timeout), exact, self._build)
+
+    def _submit_take(self, num_required: Any, timeout: float | None, exact: bool) -> concurrent.futures.Future[R]:
+        number = self._check_take(num_required, exact)
+        return self._target.submit_take(number, check_timeout(timeout), exact, self._build)
+
+    def _submit_take_if(self, num_required: Any, accept: Callable[[R], None]) -> concurrent.futures.Future[R]:
+        """Do what `_submit_take` does, but let `accept` say whether the round is taken: if it raises, it goes back.
+
+        It may block where the target gives each such take a thread of its own, as a server's does.
+        """
+
+        def build(merged: Merged) -> R:
+            result = self._build(merged)
+            accept(result)
+            return result
+
+        return self._target.submit_take(self._check_take(num_required, False), None, False, build)
+
+    def _check_take(self, num_required: Any, exact: bool) -> int:
+        if type(num_required) is int and 1 <= num_required <= MAX_INT64 and exact is False:
+            return num_required
+        number = as_integer("num_required", num_required)
+        exact = check_flag("exact", exact)
+        if number < 1:
+            raise InvalidArgumentError(
+                f"num_required must be positive, but was {number}; give the gradients to wait for, 1 or more"
+            )
+        if exact and self._spec.options.compact:
+            raise InvalidArgumentError(
+                "exact=True: expected an accumulator made with compact=False, got one made with compact=True: it may "
+                "have merged gradients that such a take would have to leave; make it with compact=False"
+            )
+        return number
+
+    def _rounds(self, num_required: Any, num_rounds: Any, timeout: float | None) -> Generator[R, None, None]:
+        number = self._check_take(num_required, exact=False)
+        rounds: Iterable[int] = itertools.count()
+        if num_rounds is not None:
+            rounds = range(check_count("num_rounds", num_rounds, or_none=True))
+        return self._iterate(number, rounds, check_timeout(timeout))
+
+    def _iterate(self, num_required: int, rounds: Iterable[int], timeout: float | None) -> Generator[R, None, None]:
+        try:
+            # Whoever updated last may have stopped, or saved the round, before the end of the body: without this the
+            # workers would wait for that step for ever.
+            step = self._target.global_step
+            if self._target.published_step < step and not self._target.num_undelivered:
+                self._target.publish(step, only_raise=True)
+            for _ in rounds:
+                result, step = self._take_with_step(num_required, timeout)
+                yield result
+                del result  # the caller's from here on
+                self._target.publish(step + 1, only_raise=True)
+        except CancelledError:
+            return
+        except ClosedError:
+            if not self._target.closed:  # this is a forked child
+                raise
+
+    # Public: the round and its workers
 
     @property
     def name(self) -> str:
@@ -299,6 +382,125 @@ class AbstractAccumulator(Taking[R], Keeping):
         """
         return self._target.discard()
 
+    # Public: checkpoints
+
+    def state_dict(self) -> dict[str, NDArray[Any]]:
+        """Return a copy of all that the round holds at one moment, as arrays by name. Other calls may go on meanwhile.
+
+        It contains the step, the published step, all gradients accumulated, deferred, or taken but not yet delivered
+        (even if a take is about to return them), with counts and weights, the workers' sequence numbers, and which
+        workers have joined and left; but no waiting calls or recorded arrivals. All arrays are plain NumPy, so a
+        checkpoint of any format can hold them beside the parameters.
+
+        Raises:
+            InvalidArgumentError: a worker's name cannot be encoded in UTF-8.
+            ResourceExhaustedError: there is no memory for the copies.
+            ClosedError: this handle is closed.
+
+        Example:
+            >>> import gradquorum as gq
+            >>> acc = gq.SparseConditionalAccumulator("float32")
+            >>> _ = acc.apply_grad([2], [[1.0]])
+            >>> restored = gq.SparseConditionalAccumulator("float32")
+            >>> restored.load_state_dict(acc.state_dict())
+            >>> restored.take_grad(1).values
+            array([[1.]], dtype=float32)
+        """
+        return self._target.state()
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore a state from `state_dict`, so that the same takes return the same bits.
+
+        The state may come from either engine. It replaces steps and sequence numbers, but no gradients, so the round
+        must hold none. The workers that are there now stay. Waiting takes are served from the restored round, and
+        waiting `wait_published` calls check the restored step.
+
+        Args:
+            state: what `state_dict` returned, for an accumulator or group with the same spec.
+
+        Raises:
+            InvalidArgumentError: `state` is not such a state or has another spec, or the round holds gradients: take or
+                `discard` them first. Nothing has changed.
+            ResourceExhaustedError: there is no memory for the copies. Nothing has changed.
+            ClosedError: this handle is closed.
+        """
+        if isinstance(state, Mapping):
+            state = {name: in_native_order(array) for name, array in state.items()}
+        self._target.load_state(state)
+
+    def save(self, path: str | os.PathLike[str]) -> None:
+        """Write `state_dict` to a file, replacing an old one atomically, so that a crash leaves one of them whole.
+
+        The format is safetensors, which needs the extra ``checkpoint``. If `path` is a symbolic link, the file replaces
+        it.
+
+        Raises:
+            InvalidArgumentError: `path` is not a path, or a worker's name cannot be encoded.
+            OSError: the file could not be written. An existing file is unchanged.
+            GradQuorumError: safetensors is not installed.
+            ClosedError: this handle is closed.
+        """
+        from gradquorum.core.checkpoint.files import write_checkpoint
+
+        write_checkpoint(path, self.state_dict())
+
+    def load(self, path: str | os.PathLike[str]) -> None:
+        """Do the same as `load_state_dict`, with a file written by `save`.
+
+        Raises:
+            InvalidArgumentError: the file is incomplete, not a regular file or not written by `save`; or as for
+                `load_state_dict`. Nothing has changed.
+            OSError: the file could not be read.
+            GradQuorumError: safetensors is not installed.
+            ClosedError: this handle is closed.
+        """
+        from gradquorum.core.checkpoint.files import read_checkpoint
+
+        self.load_state_dict(read_checkpoint(path))
+
+    # Public: choosing a quorum
+
+    def observe_arrivals(self, num_rounds: int | None = 256) -> None:
+        """Start a new record of when gradients arrive, for the last `num_rounds` rounds; None stops recording.
+
+        Observe while each round waits for all workers: larger quorums than the one that is running look slower than
+        they are. It costs well below a microsecond per gradient, and begins with the open round if that is empty, else
+        with the next.
+
+        Raises:
+            InvalidArgumentError: `num_rounds` is neither None nor an integer of 1 or more.
+            ClosedError: this handle is closed.
+        """
+        if num_rounds is not None:
+            num_rounds = check_count("num_rounds", num_rounds, or_none=True)
+        self._target.observe(num_rounds)
+
+    def arrivals(self) -> ArrivalReport:
+        """Return, for each quorum, how long the recorded rounds would have waited and how many gradients came too late.
+
+        Print it for a table. `gradquorum.typing.ArrivalReport` explains the figures.
+
+        Raises:
+            ClosedError: this handle is closed.
+        """
+        return self._target.arrivals()
+
+    def suggest_num_required(self, *, gain: float = 1.0) -> int:
+        """Return the quorum N that would have given the most progress per second: ``N ** gain / mean_wait(N)``.
+
+        Observe while each round waits for all workers; otherwise it tends to return the quorum that is running.
+
+        Args:
+            gain: how much a round gains from more gradients; see `ArrivalReport.suggest_num_required`.
+
+        Raises:
+            InvalidArgumentError: nothing has been recorded (call `observe_arrivals` first), or `gain` is invalid.
+            ClosedError: this handle is closed.
+        """
+        return self.arrivals().suggest_num_required(gain=gain)
+
+    # Public: closing and pickling
+
     def close(self, for_all: bool = False) -> int:
         """Close this handle: its waiting calls end with `CancelledError`, and later calls with `ClosedError`.
 
@@ -333,8 +535,6 @@ class AbstractAccumulator(Taking[R], Keeping):
                 f"a local {type(self).__name__} lives in its process and cannot be pickled; to share it with other "
                 "processes, make it with target=, the address of a gradquorum.Server"
             )
-        from gradquorum.api.connect import reattach, spawning_key
-
         key = spawning_key(address) if isinstance(address, str) else None
         return reattach, (type(self), self._spec, self._target.shared_name, self._name, address, key)
 
@@ -351,3 +551,39 @@ class AbstractAccumulator(Taking[R], Keeping):
 def make_options(arguments: dict[str, Any]) -> Options:
     """Return the checked options among a constructor's arguments."""
     return Options(**{name: arguments[name] for name in Options._fields})
+
+
+def reattach(
+    kind: type[AbstractAccumulator[Any]],
+    spec: RoundSpec,
+    shared_name: str,
+    name: str,
+    address: str,
+    authkey: bytes | None,
+) -> AbstractAccumulator[Any]:
+    """Unpickle a handle: attach to the round that it was a handle on.
+
+    Raises:
+        ClosedError: the round has been closed, or is not at this server any more.
+        InvalidArgumentError: another round has its name by now.
+        UnavailableError: there is no server.
+    """
+    if authkey is not None:
+        from gradquorum.targets.process.protocol.address import know_key
+
+        know_key(address, authkey)
+    opened = open_shared(address, shared_name, spec, create=False)
+    return kind._attached(spec, shared_name, name, opened)
+
+
+def spawning_key(address: str) -> bytes | None:
+    """Return the key that a user gave for a server, if this handle is on its way to a child that is being started.
+
+    Otherwise it stays here: nobody knows where a pickle ends up.
+    """
+    context = sys.modules.get("multiprocessing.context")
+    known = sys.modules.get("gradquorum.targets.process.protocol.address")
+    if context is None or known is None or context.get_spawning_popen() is None:
+        return None
+    key: bytes | None = known.known_key(address)
+    return key

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import os
-import sys
 from typing import Any
 
 from gradquorum.api.accumulators import ConditionalAccumulator, SparseConditionalAccumulator
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.core.inputs.specs import RoundSpec
-from gradquorum.targets.factory import attach_target, open_shared, set_default
-
-__all__ = ["attach", "connect", "reattach", "spawning_key"]
+from gradquorum.targets.factory import attach_target, set_default
 
 _KINDS: dict[str, type[AbstractAccumulator[Any]]] = {
     kind.__name__: kind for kind in (SparseConditionalAccumulator, ConditionalAccumulator, AccumulatorGroup)
@@ -91,39 +87,3 @@ def attach(shared_name: str, target: Any = None) -> Any:
             f"shared_name {shared_name!r}: the round was made by {spec.kind}, a class of your own; call its constructor"
         )
     return kind._attached(spec, shared_name, shared_name, opened)
-
-
-def reattach(
-    kind: type[AbstractAccumulator[Any]],
-    spec: RoundSpec,
-    shared_name: str,
-    name: str,
-    address: str,
-    authkey: bytes | None,
-) -> AbstractAccumulator[Any]:
-    """Unpickle a handle: attach to the round that it was a handle on.
-
-    Raises:
-        ClosedError: the round has been closed, or is not at this server any more.
-        InvalidArgumentError: another round has its name by now.
-        UnavailableError: there is no server.
-    """
-    if authkey is not None:
-        from gradquorum.targets.process.protocol.address import know_key
-
-        know_key(address, authkey)
-    opened = open_shared(address, shared_name, spec, create=False)
-    return kind._attached(spec, shared_name, name, opened)
-
-
-def spawning_key(address: str) -> bytes | None:
-    """Return the key that a user gave for a server, if this handle is on its way to a child that is being started.
-
-    Otherwise it stays here: nobody knows where a pickle ends up.
-    """
-    context = sys.modules.get("multiprocessing.context")
-    known = sys.modules.get("gradquorum.targets.process.protocol.address")
-    if context is None or known is None or context.get_spawning_popen() is None:
-        return None
-    key: bytes | None = known.known_key(address)
-    return key

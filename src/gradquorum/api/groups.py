@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import concurrent.futures
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Generator, Mapping
 from typing import Any, Literal
 
 from gradquorum.api.accumulators import build_sparse
@@ -14,117 +14,9 @@ from gradquorum.core.inputs.slices import check_slices
 from gradquorum.core.inputs.specs import AbstractSpec, DenseSpec, RoundSpec, SparseSpec
 from gradquorum.core.inputs.staleness import Staleness
 from gradquorum.core.inputs.validation import CheckedDense, CheckedSparse, check_dense, check_step, empty_sparse
-from gradquorum.core.values import norms
-from gradquorum.core.values.gradients import SparseGradient
+from gradquorum.core.rounds.records import Merged
+from gradquorum.core.values.gradients import GroupGradient
 from gradquorum.core.values.receipts import ApplyReceipt
-from gradquorum.targets.interface import Merged
-
-__all__ = ["AccumulatorGroup", "GroupGradient"]
-
-
-class GroupGradient(Mapping[str, Any]):
-    """The combined gradients of a round, by member: `SparseGradient` for sparse members, arrays for dense ones.
-
-    Attributes:
-        num_gradients: gradients in the round, the same for all members.
-        step: the round's step before the take advanced it.
-        workers: the named workers that contributed, sorted, numbers before strings.
-        untouched: the members that all gradients left out: sparse ones have no rows, dense ones are zeros. An optimizer
-            with momentum or weight decay should not step them.
-    """
-
-    __slots__ = ("_members", "num_gradients", "step", "untouched", "workers")
-
-    def __init__(
-        self,
-        members: dict[str, Any],
-        num_gradients: int,
-        step: int,
-        workers: tuple[int | str, ...],
-        untouched: frozenset[str] = frozenset(),
-    ) -> None:
-        self._members = members
-        self.num_gradients = num_gradients
-        self.step = step
-        self.workers = workers
-        self.untouched = untouched
-
-    def __getitem__(self, member: str) -> Any:
-        return self._members[member]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._members)
-
-    def __len__(self) -> int:
-        return len(self._members)
-
-    def norm(self) -> float:
-        """Return the global norm: the Euclidean norm of the values of all members together.
-
-        It is computed in the same way as `SparseGradient.norm`.
-
-        Example:
-            >>> import gradquorum as gq
-            >>> group = gq.AccumulatorGroup(
-            ...     {"emb": gq.SparseSpec("float32", (10, 1)), "bias": gq.DenseSpec("float32", (2,))}
-            ... )
-            >>> _ = group.apply({"emb": ([7], [[3.0]]), "bias": [0.0, 4.0]})
-            >>> gradients = group.take(1)
-            >>> gradients.norm()
-            5.0
-            >>> clipped = gradients.clip_by_norm(1.0)
-            >>> clipped["emb"].values, clipped["bias"]
-            (array([[0.6]], dtype=float32), array([0. , 0.8], dtype=float32))
-
-        Source:
-            `tf.linalg.global_norm`.
-        """
-        return float(self._norm())
-
-    def is_finite(self) -> bool:
-        """Return whether all values of all members are finite."""
-        return all(norms.is_finite(values) for values in self._values())
-
-    def clip_by_norm(self, max_norm: float) -> GroupGradient:
-        """Return the gradients scaled down by one factor, so that their global norm is at most `max_norm`.
-
-        If any value of any member is not finite, all values of the result are NaN.
-
-        Args:
-            max_norm: 0 or more; infinity never clips.
-
-        Returns:
-            New gradients with their own arrays; the original ones are unchanged.
-
-        Raises:
-            InvalidArgumentError: `max_norm` is negative or NaN.
-            InvalidDTypeError: `max_norm` is not a number, or the values of a member are integers.
-
-        Source:
-            `tf.clip_by_global_norm`.
-        """
-        bound = norms.check_max_norm(max_norm, *(values.dtype for values in self._values()))
-        factor = self._norm().factor(bound)
-        members = {
-            name: member._with_values(norms.scale(member.values, factor))
-            if isinstance(member, SparseGradient)
-            else norms.scale(member, factor)
-            for name, member in self._members.items()
-        }
-        return GroupGradient(members, self.num_gradients, self.step, self.workers, self.untouched)
-
-    def _norm(self) -> norms.Norm:
-        return norms.Norm.of(norms.norm_of(values) for values in self._values())
-
-    def _values(self) -> list[Any]:
-        """Return the values of each member."""
-        return [member.values if isinstance(member, SparseGradient) else member for member in self._members.values()]
-
-    def __reduce__(self) -> tuple[object, ...]:
-        return GroupGradient, (self._members, self.num_gradients, self.step, self.workers, self.untouched)
-
-    def __repr__(self) -> str:
-        return f"GroupGradient({list(self._members)}; num_gradients={self.num_gradients}, step={self.step})"
 
 
 class AccumulatorGroup(AbstractAccumulator[GroupGradient]):

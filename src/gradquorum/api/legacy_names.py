@@ -8,15 +8,15 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 
 MOVED = {
-    "accumulator_base": ["api.accumulator_base"],
+    "accumulator_base": ["api.accumulators"],
     "accumulators": ["api.accumulators"],
     "arrivals": ["core.rounds.arrivals"],
-    "engine": ["core.engine"],
+    "engine": ["core.engine.records", "core.engine"],
     "errors": ["core.errors"],
     "groups": ["api.groups"],
     "handle": ["api.base"],
     "indexed_slices": ["core.values.gradients"],
-    "processes": ["api.connect"],
+    "processes": ["api.base", "api.connect"],
     "receipts": ["core.values.receipts"],
     "server": ["api.server"],
     "specs": ["core.inputs.specs"],

@@ -17,8 +17,6 @@ from gradquorum.core.inputs.staleness import Staleness
 from gradquorum.targets.interface import AbstractTarget
 from gradquorum.targets.process.server.service import Service
 
-__all__ = ["Server"]
-
 
 class GroupOptions(TypedDict, total=False):
     """What `Server.group` passes on to the class, for type checkers."""

@@ -18,8 +18,6 @@ if TYPE_CHECKING:
     from gradquorum.api.accumulators import ConditionalAccumulator, SparseConditionalAccumulator
     from gradquorum.api.groups import AccumulatorGroup
 
-__all__ = ["AbstractWorker", "DenseWorker", "GroupWorker", "SparseWorker", "offer"]
-
 _logger = logging.getLogger("gradquorum")
 
 

@@ -16,8 +16,6 @@ import gradquorum as gq
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.targets.ray.local_cluster import local_cluster
 
-__all__ = ["Place", "at_work", "chosen_number", "chosen_place", "described", "worker_options"]
-
 Place = gq.Server | Literal["ray"] | None
 """Where workers and gradients are: with a server, on a Ray cluster of this machine, or in this process."""
 

@@ -14,8 +14,6 @@ from prometheus_client import REGISTRY, make_wsgi_app
 
 from gradquorum.metrics import ServerCollector
 
-__all__ = ["serve_metrics"]
-
 _MAX_SECONDS = 10.0
 """How long a client may take to ask and to read the answer."""
 _NO_DESCRIPTOR_SECONDS = 0.1

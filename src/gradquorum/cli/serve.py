@@ -83,7 +83,7 @@ def serve(
     import resource  # not on Windows
 
     from gradquorum.api.server import Server
-    from gradquorum.core.system.gate import Gate
+    from gradquorum.core.system.threads import Gate
 
     _fill_standard_streams()
     logging.basicConfig(format="%(asctime)s %(levelname)s: %(message)s")

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
+import functools
+import importlib.util
 import sys
-from typing import Any
+from collections.abc import Callable
+from typing import Any, ParamSpec, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
-from gradquorum.core.floats import keeps_every_number
-
-__all__ = ["accumulate_dtype_of", "as_dtype", "convert", "is_bfloat16", "real_dtype", "round_weight"]
 
 # For each dtype, the dtypes in which it may be added up; the first is the default.
 _ACCUMULATE: dict[str, tuple[str, ...]] = {
@@ -24,6 +24,37 @@ _ACCUMULATE: dict[str, tuple[str, ...]] = {
     "int32": ("int64",),
     "int64": ("int64",),
 }
+
+
+P = ParamSpec("P")
+
+
+R = TypeVar("R")
+
+
+_HAS_NATIVE = importlib.util.find_spec("gradquorum._native") is not None
+
+
+def keeps_every_number(function: Callable[P, R]) -> Callable[P, R]:
+    """Let a function carry NaN, infinities, overflow and subnormal numbers: what comes in goes out.
+
+    Another library may have set that the calling thread takes subnormal numbers for 0. Only the native module can
+    suspend that; without it, it stays so.
+    """
+    quiet = np.errstate(all="ignore")(function)
+    if not _HAS_NATIVE:
+        return quiet
+    from gradquorum._native import enter_float_modes, leave_float_modes
+
+    @functools.wraps(function)
+    def call(*args: P.args, **kwargs: P.kwargs) -> R:
+        before = enter_float_modes()
+        try:
+            return quiet(*args, **kwargs)
+        finally:
+            leave_float_modes(before)
+
+    return call
 
 
 def as_dtype(dtype: Any, what: str = "dtype") -> np.dtype[Any]:

@@ -19,8 +19,6 @@ from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.values.gradients import SparseGradient
 from gradquorum.jax.tracing import is_tracing
 
-__all__ = ["apply_grad", "as_bcoo", "id_dtype", "narrowed", "pad_rows", "padding_id", "take_bcoo", "take_grad"]
-
 
 def as_bcoo(ids: Any, rows: Any, num_rows: int) -> Any:
     """Return ids `[n]` and rows `[n, *row]` as a BCOO matrix `[num_rows, *row]`, the gradient of a whole table.

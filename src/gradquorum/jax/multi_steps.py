@@ -19,8 +19,6 @@ from gradquorum.jax.row_steps import Leaf, find_owners, step_rows
 from gradquorum.jax.tracing import is_tracing
 from gradquorum.jax.windows import Form, Window, as_matrix, check_layout, is_sparse, leaf_of, nothing
 
-__all__ = ["MultiSteps", "MultiStepsState"]
-
 T = TypeVar("T")
 
 

@@ -11,8 +11,6 @@ from jax.experimental.sparse import BCOO
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.jax.gradients import id_dtype
 
-__all__ = ["Leaf", "apply_updates", "find_owners", "step_rows"]
-
 
 class Leaf(NamedTuple):
     """What the gradient of one parameter looks like."""

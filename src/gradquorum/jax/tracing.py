@@ -8,8 +8,6 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import get_opaque_trace_state
 
-__all__ = ["is_tracing"]
-
 _outside: Any = None
 """JAX's state when it traces nothing, once it has been seen."""
 

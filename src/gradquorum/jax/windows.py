@@ -14,8 +14,6 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.jax.gradients import pad_rows, padding_id
 from gradquorum.jax.row_steps import Leaf
 
-__all__ = ["Form", "Window", "as_matrix", "is_sparse", "leaf_of", "nothing"]
-
 
 class Form(NamedTuple):
     """What gradients look like, and where such gradients are held."""

@@ -21,8 +21,6 @@ from gradquorum.core.inputs.arrays import as_dims, as_integer
 from gradquorum.core.inputs.specs import MAX_BYTES, MAX_DIMS
 from gradquorum.core.system.memfd import MemoryFile, MemoryHandle
 
-__all__ = ["ConsistentTable", "SharedTable", "shared_table"]
-
 _FREE_READS = 3
 """So often a reader of a consistent table is overtaken before it takes its turn among the writers."""
 

@@ -6,13 +6,11 @@ from collections.abc import Callable
 from typing import Generic, TypeVar
 
 from gradquorum.core.host.host import RoundHost
-from gradquorum.core.rounds.waiters import Deadline, Ticket
+from gradquorum.core.rounds.records import Merged
+from gradquorum.core.rounds.waiters import Ticket
 from gradquorum.core.system.background import Timer, background
-from gradquorum.core.system.clock import monotonic
+from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.targets.futures import LongWait, log_waiting
-from gradquorum.targets.interface import Merged
-
-__all__ = ["BackgroundTake", "Withdrawn"]
 
 T = TypeVar("T")
 

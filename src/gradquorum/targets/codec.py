@@ -5,8 +5,6 @@ Texts travel as UTF-8 in which lone surrogates are let pass, as Python lets them
 
 from __future__ import annotations
 
-__all__ = ["from_text", "from_worker", "to_text", "to_worker"]
-
 
 def to_text(text: str) -> bytes:
     """Return a text as it travels."""

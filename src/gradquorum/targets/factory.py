@@ -8,19 +8,8 @@ from typing import Any
 
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError
 from gradquorum.core.inputs.specs import RoundSpec
-from gradquorum.targets.interface import PRIVATE, AbstractTarget, Merged, Terms
+from gradquorum.targets.interface import PRIVATE, AbstractTarget
 from gradquorum.targets.local import attach_local, open_local
-
-__all__ = [
-    "AbstractTarget",
-    "Merged",
-    "Terms",
-    "attach_target",
-    "is_local",
-    "open_shared",
-    "open_target",
-    "set_default",
-]
 
 _default: str | None = None
 """What `target=None` means: a server's address, or None for this process."""

@@ -16,8 +16,6 @@ from gradquorum.core.system.clock import monotonic
 if TYPE_CHECKING:
     import asyncio
 
-__all__ = ["LongWait", "SteadyFuture", "TakeFuture", "log_waiting", "outcome_of", "settle", "try_to_resolve"]
-
 T = TypeVar("T")
 
 FIRST_LOG_SECONDS = 60.0

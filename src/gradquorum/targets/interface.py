@@ -4,51 +4,20 @@ from __future__ import annotations
 
 import concurrent.futures
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
-from msgspec import Struct
 from numpy.typing import NDArray
 
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.arrivals import ArrivalReport
+from gradquorum.core.rounds.records import Merged, Terms
 from gradquorum.core.values.receipts import ApplyReceipt
-
-__all__ = ["PRIVATE", "AbstractTarget", "Merged", "Terms"]
 
 T = TypeVar("T")
 
 PRIVATE = "gradquorum-private-"
 """How the shared names begin that nobody gave, and no name that somebody would give."""
-
-
-class Terms(Struct, frozen=True, eq=False, gc=False):
-    """What goes with a gradient on its way to the round: checked, but for what only the round can know."""
-
-    local_step: int | None
-    worker: int | str | None = None
-    sequence: int | None = None
-    weight: float = 1.0
-    lend: bool = False
-    timeout: float | None = None
-
-
-class Merged(Struct, frozen=True, eq=False):
-    """A round, merged: for each member what its reducer returns.
-
-    Attributes:
-        members: sparse: `(indices [r], values [r, *row], counts [r])`; dense: an array.
-        num_gradients: in the round.
-        step: the round's step before it was detached.
-        workers: the named workers whose gradients are in it, sorted.
-        left_out: the numbers of members that all gradients left out; these have no rows, or are zeros.
-    """
-
-    members: Sequence[Any]
-    num_gradients: int
-    step: int
-    workers: tuple[int | str, ...]
-    left_out: tuple[int, ...] = ()
 
 
 class AbstractTarget(ABC):

@@ -17,15 +17,15 @@ from gradquorum.core.host.host import RoundHost
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.arrivals import ArrivalReport, arrival_report
+from gradquorum.core.rounds.records import Merged, Terms
 from gradquorum.core.rounds.round import Round
-from gradquorum.core.rounds.waiters import Deadline, Handle, Ticket
+from gradquorum.core.rounds.waiters import Handle, Ticket
 from gradquorum.core.system.background import background
+from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.background_take import BackgroundTake, Withdrawn
 from gradquorum.targets.futures import LongWait, TakeFuture, log_waiting, outcome_of, settle, try_to_resolve
-from gradquorum.targets.interface import AbstractTarget, Merged, Terms
-
-__all__ = ["LocalTarget", "open_local"]
+from gradquorum.targets.interface import AbstractTarget
 
 T = TypeVar("T")
 

@@ -17,8 +17,6 @@ from gradquorum.tensorflow.graph_sparse import GatedBackend
 from gradquorum.tensorflow.operations import OperationsBackend
 from gradquorum.tensorflow.session_wait import SessionWait
 
-__all__ = ["ConditionalAccumulator", "ConditionalAccumulatorBase", "SparseConditionalAccumulator"]
-
 
 class SparseAccumulatorTakeGradient(NamedTuple):
     """The result of a sparse `take_grad`, named as in TensorFlow."""

@@ -13,9 +13,6 @@ import tensorflow as tf
 from gradquorum.core import errors
 from gradquorum.core.dtypes import is_bfloat16
 
-__all__ = ["AbstractBackend", "GradientTensors", "as_index_tensor", "as_integer_tensor", "as_shape_tensor"]
-__all__ += ["as_step_tensor", "as_tensor", "as_value_tensor", "plain", "set_static_shapes", "tensorflow_errors"]
-
 _CLASSES = (
     (errors.InvalidArgumentError, tf.errors.InvalidArgumentError),
     (errors.DeadlineExceededError, tf.errors.DeadlineExceededError),

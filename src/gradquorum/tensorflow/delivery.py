@@ -9,8 +9,6 @@ import tensorflow as tf
 
 from gradquorum.tensorflow.run_finalizers import mark
 
-__all__ = ["cancel_if", "check_running", "deliver"]
-
 _CANCELLED = "TakeGrad operation was cancelled"
 """The name of a queue, which is what TensorFlow says when it was closed."""
 

@@ -8,12 +8,10 @@ from typing import Any
 import tensorflow as tf
 
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.targets.interface import Merged
+from gradquorum.core.rounds.records import Merged
 from gradquorum.tensorflow.backend import AbstractBackend, as_tensor, plain, set_static_shapes, tensorflow_errors
 from gradquorum.tensorflow.function_wait import FunctionWait
 from gradquorum.tensorflow.operations import OperationsBackend, as_list
-
-__all__ = ["ImmediateBackend"]
 
 
 class ImmediateBackend(AbstractBackend):

@@ -15,8 +15,6 @@ from gradquorum.tensorflow.delivery import cancel_if, deliver
 from gradquorum.tensorflow.operations import AbstractWait, as_list
 from gradquorum.tensorflow.pending_takes import BegunTakes
 
-__all__ = ["FunctionWait"]
-
 _numbers = itertools.count()
 _names = itertools.count()
 _free_names: list[int] = []

@@ -10,8 +10,6 @@ from numpy.typing import NDArray
 
 from gradquorum.core.engine.interface import Block
 
-__all__ = ["Gate", "Held", "Round"]
-
 _serials = itertools.count()
 
 

@@ -9,8 +9,6 @@ import tensorflow as tf
 
 from gradquorum.tensorflow.backend import AbstractBackend
 
-__all__ = ["NativeDenseBackend"]
-
 
 class NativeDenseBackend(AbstractBackend):
     """Hands everything to `tf.compat.v1.ConditionalAccumulator`."""

@@ -21,8 +21,6 @@ from gradquorum.tensorflow.delivery import deliver
 from gradquorum.tensorflow.sessions import session_number
 from gradquorum.tensorflow.tickets import open_store
 
-__all__ = ["GatedBackend"]
-
 _GATE_DTYPE = tf.float16
 
 

@@ -13,8 +13,6 @@ import tensorflow as tf
 from gradquorum.tensorflow.backend import AbstractBackend, GradientTensors, as_integer_tensor, as_step_tensor
 from gradquorum.tensorflow.pending_takes import AbstractListener, BegunTakes
 
-__all__ = ["AbstractWait", "OperationsBackend", "as_list"]
-
 
 class AbstractWait(AbstractListener):
     """How operations wait for a round without holding the threads that other operations need."""

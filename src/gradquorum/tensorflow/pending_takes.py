@@ -16,11 +16,8 @@ from numpy.typing import NDArray
 
 from gradquorum.core.errors import CancelledError
 from gradquorum.core.system.clock import monotonic
-from gradquorum.core.system.gate import Gate
-from gradquorum.core.system.threads import Daemon
+from gradquorum.core.system.threads import Daemon, Gate
 from gradquorum.tensorflow.run_finalizers import lifeline
-
-__all__ = ["AbstractListener", "BegunTakes"]
 
 _logger = logging.getLogger("gradquorum")
 _LOOK_SECONDS = 0.001

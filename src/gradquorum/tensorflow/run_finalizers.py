@@ -16,8 +16,6 @@ from numpy.typing import NDArray
 
 from gradquorum.core.system.threads import Daemon
 
-__all__ = ["Lifeline", "catch_up", "lifeline", "mark"]
-
 _ALIGNMENT = 64
 """Of memory that TensorFlow takes over; all else it copies."""
 _UNMARKED, _MARKED = 1, 2

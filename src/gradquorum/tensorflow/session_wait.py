@@ -15,8 +15,6 @@ from gradquorum.tensorflow.delivery import cancel_if, check_running, deliver
 from gradquorum.tensorflow.operations import AbstractWait, as_list
 from gradquorum.tensorflow.pending_takes import BegunTakes
 
-__all__ = ["SessionWait"]
-
 LOOK_SECONDS = 0.1
 """How long a look keeps the thread that it holds, and its session from ending."""
 

@@ -15,8 +15,6 @@ from numpy.typing import NDArray
 
 from gradquorum.tensorflow.run_finalizers import lifeline
 
-__all__ = ["AbstractSessionObserver", "observe_sessions", "session_number"]
-
 _COLLECTION = "gradquorum/session"
 _numbers = itertools.count(1)
 

@@ -25,8 +25,6 @@ from gradquorum.tensorflow.gates import Gate, Held, Round
 from gradquorum.tensorflow.run_finalizers import catch_up, lifeline
 from gradquorum.tensorflow.sessions import AbstractSessionObserver, observe_sessions
 
-__all__ = ["TicketStore", "open_store"]
-
 _tickets = itertools.count()
 _take_numbers = itertools.count()
 _stores: weakref.WeakKeyDictionary[Any, weakref.WeakValueDictionary[tuple[str, str], TicketStore]]

@@ -11,8 +11,6 @@ import torch
 
 from gradquorum.core.errors import InvalidArgumentError
 
-__all__ = ["check_forms", "check_max_norm", "check_parameters", "form_of", "gradient_dtype"]
-
 Form = tuple[tuple[int, ...], Any]
 """Shape and dtype."""
 

@@ -9,13 +9,10 @@ from typing import Any
 import numpy as np
 import torch
 
-from gradquorum.api.groups import GroupGradient
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError, InvalidDTypeError
-from gradquorum.core.values.gradients import IndexedSlices, SparseGradient
+from gradquorum.core.values.gradients import GroupGradient, IndexedSlices, SparseGradient
 from gradquorum.torch.arguments import gradient_dtype
 from gradquorum.torch.gradients import as_sparse_tensor, as_tensor, like_parameter, without_rows
-
-__all__ = ["assign_grads", "grad_for"]
 
 
 def assign_grads(parameters: Any, gradients: Any) -> None:

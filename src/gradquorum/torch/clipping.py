@@ -9,8 +9,6 @@ import torch
 
 from gradquorum.core.values.norms import Norm
 
-__all__ = ["scale_down"]
-
 
 def scale_down(gradients: list[Any], max_norm: float) -> float:
     """Scale gradients in place so that their 2-norm, of all together, is `max_norm` at most; return what it was.

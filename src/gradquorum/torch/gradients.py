@@ -11,8 +11,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from gradquorum.api.accumulator_base import ConditionalAccumulatorBase
-from gradquorum.api.accumulators import SparseConditionalAccumulator
+from gradquorum.api.accumulators import ConditionalAccumulatorBase, SparseConditionalAccumulator
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.api.workers import offer
@@ -22,10 +21,8 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_flag, check_timeout
 from gradquorum.core.inputs.arrays import MAX_INT64
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
+from gradquorum.core.rounds.records import Merged
 from gradquorum.core.values.receipts import ApplyReceipt
-from gradquorum.targets.interface import Merged
-
-__all__ = ["apply_grad", "as_sparse_tensor", "as_tensor", "like_parameter", "take_grad", "without_rows"]
 
 _Tensor, _Parameter = torch.Tensor, torch.nn.Parameter
 _sparse_coo_tensor = torch.sparse_coo_tensor

@@ -8,8 +8,6 @@ from typing import Any
 
 from torch.utils.hooks import unserializable_hook
 
-__all__ = ["HandedOut"]
-
 
 class HandedOut:
     """The merged gradients that have been put into `.grad`, until the next micro-batch.

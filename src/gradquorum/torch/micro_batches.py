@@ -8,17 +8,16 @@ from typing import Any, Literal
 
 import torch
 
-from gradquorum.api.groups import AccumulatorGroup, GroupGradient
+from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 from gradquorum.core.inputs.arguments import check_count
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
+from gradquorum.core.values.gradients import GroupGradient
 from gradquorum.targets.local import LocalTarget
 from gradquorum.torch.arguments import check_forms, check_max_norm, check_parameters, form_of
 from gradquorum.torch.clipping import scale_down
 from gradquorum.torch.gradients import as_sparse_tensor, as_tensor, like_parameter
 from gradquorum.torch.handed_out import HandedOut
-
-__all__ = ["MicroBatchAccumulator"]
 
 GROWTH = 2.0
 """What is held is merged when it is so many times as large as its distinct rows: memory counts more here than time."""

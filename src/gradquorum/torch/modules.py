@@ -8,8 +8,6 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.specs import DenseSpec, Reduction, SparseSpec
 from gradquorum.torch.arguments import check_parameters, form_of
 
-__all__ = ["module_specs"]
-
 
 def module_specs(module: torch.nn.Module, reduction_type: Reduction = "MEAN") -> dict[str, SparseSpec | DenseSpec]:
     """Return the members of a group for the gradients of a module, by the names of its parameters.

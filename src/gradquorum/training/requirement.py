@@ -10,8 +10,6 @@ from gradquorum.api.base import AbstractAccumulator
 from gradquorum.core.errors import DeadlineExceededError, InvalidArgumentError, UnavailableError
 from gradquorum.core.inputs.arrays import as_integer
 
-__all__ = ["Requirement", "check_membership", "check_requirement"]
-
 R = TypeVar("R")
 
 

@@ -18,14 +18,11 @@ from gradquorum.core.errors import (
 )
 from gradquorum.core.inputs.arguments import check_count, check_timeout
 from gradquorum.core.inputs.arrays import as_integer
-from gradquorum.core.rounds.waiters import Deadline
-from gradquorum.core.system.clock import monotonic
+from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.targets.futures import LongWait
 from gradquorum.training.requirement import check_membership, check_requirement
 from gradquorum.training.updates import AbstractUpdate, make_update
 from gradquorum.training.worker import ReplicaWorker
-
-__all__ = ["SyncReplicas"]
 
 _LOOK_SECONDS = 0.1
 """How long a chief waits before it looks again who is there, and whether a worker has failed."""

@@ -15,13 +15,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.api.base import AbstractAccumulator
-from gradquorum.api.groups import AccumulatorGroup, GroupGradient
+from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.core.dtypes import as_dtype
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
-from gradquorum.core.values.gradients import SparseGradient
-
-__all__ = ["AbstractUpdate", "make_update"]
+from gradquorum.core.values.gradients import GroupGradient, SparseGradient
 
 _ONLY = ""
 """The name of an accumulator's one member."""

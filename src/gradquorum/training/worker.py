@@ -13,11 +13,9 @@ from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.workers import offer
 from gradquorum.core.errors import CancelledError, ClosedError, DeadlineExceededError
 from gradquorum.core.inputs.arguments import check_timeout
-from gradquorum.core.rounds.waiters import Deadline
+from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 from gradquorum.targets.futures import LongWait
-
-__all__ = ["ReplicaWorker"]
 
 _LOOK_SECONDS = 0.5
 """How long a worker waits for a step before it looks whether the round has gone back."""

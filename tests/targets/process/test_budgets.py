@@ -9,7 +9,7 @@ import pytest
 
 import gradquorum as gq
 from benchmarks.bench_process import be_idle_clients
-from gradquorum.targets.interface import Terms
+from gradquorum.core.rounds.records import Terms
 from gradquorum.targets.process.client import session as client
 from gradquorum.targets.process.client.apply import Sender
 from gradquorum.targets.process.protocol import channel

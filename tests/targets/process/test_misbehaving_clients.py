@@ -321,7 +321,7 @@ def test_h6_memory_that_a_client_rewrites_harms_only_its_own_gradient(server, mo
 
 
 def test_unpickling_is_never_called_while_clients_talk(server, monkeypatch):
-    """Not by what we call, either; `tests/unit/test_no_unpickling.py` searches what we wrote."""
+    """Not by what we call, either; `tests/api/test_no_unpickling.py` searches what we wrote."""
     import pickle
     from multiprocessing import connection
 

@@ -1,6 +1,6 @@
 """Kills workers, a shard, the coordinator and a raylet at random, and checks what became of every gradient.
 
-``python -m tests.targets.ray.chaos --kills 30 --seed 1``: a program of its own, because it starts a cluster of several raylets.
+``python -m tests.targets.ray.chaos --kills 30 --seed 1``: a program of its own, as it starts several raylets.
 """
 
 import argparse

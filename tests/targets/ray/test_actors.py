@@ -11,8 +11,8 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.core.inputs.specs import Options, RoundSpec
+from gradquorum.core.rounds.records import Terms
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
-from gradquorum.targets.interface import Terms
 from gradquorum.targets.ray.client import apply as sending
 from gradquorum.targets.ray.client import session as ray_client
 from gradquorum.targets.ray.client.in_flight import Losses

@@ -12,8 +12,8 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.core.inputs.specs import Options, RoundSpec
+from gradquorum.core.rounds.records import Terms
 from gradquorum.core.values.receipts import ApplyStatus
-from gradquorum.targets.interface import Terms
 from gradquorum.targets.ray.client import take as taking
 from gradquorum.targets.ray.client.take import Taker
 from gradquorum.targets.ray.client.target import RayTarget

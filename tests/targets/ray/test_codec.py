@@ -7,8 +7,8 @@ from msgspec.structs import astuple
 
 import gradquorum as gq
 from gradquorum.core.rounds.dedup import NO_MARKS, Marks
+from gradquorum.core.rounds.records import Terms
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
-from gradquorum.targets.interface import Terms
 from gradquorum.targets.ray.protocol import codec as wire
 from gradquorum.targets.ray.protocol.messages import Entry, Failure, Judged, OfferedContent, Plan, Prepared, Told, Void
 

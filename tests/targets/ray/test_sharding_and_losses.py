@@ -13,9 +13,8 @@ from benchmarks.simulate_ray import Costs, Load, bounds, check, fit, on_one_mach
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.partition import parts_of
 from gradquorum.core.rounds.dedup import NO_MARKS
-from gradquorum.core.rounds.records import Contribution
+from gradquorum.core.rounds.records import Contribution, Terms
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
-from gradquorum.targets.interface import Terms
 from gradquorum.targets.ray.client.in_flight import Losses
 from gradquorum.targets.ray.client.pipeline import SubmittingTarget
 from gradquorum.targets.ray.coordinator import checkpoints as disk

@@ -17,9 +17,9 @@ from typing import Any
 import numpy as np
 
 import gradquorum as gq
-from gradquorum.api.groups import GroupGradient
 from gradquorum.cli.demo.model import Adagrad, Batch, WordVectors
 from gradquorum.cli.demo.training import Engine, Examples
+from gradquorum.core.values.gradients import GroupGradient
 
 NUM_POINTS = 40  # of a curve
 _MEMBERS = ("input", "output")

@@ -15,10 +15,10 @@ import numpy as np
 import numpy.typing as npt
 
 import gradquorum as gq
-from gradquorum.api.groups import GroupGradient
 from gradquorum.cli.demo.corpus import Corpus, Ids
 from gradquorum.cli.demo.model import Adagrad, Batch, NegativeSampler, WordVectors
 from gradquorum.cli.launch import Place, at_work
+from gradquorum.core.values.gradients import GroupGradient
 
 Engine = Literal["native", "reference"]
 MAX_HELD_OUT = 4096  # pairs

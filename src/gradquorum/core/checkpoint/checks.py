@@ -13,8 +13,6 @@ from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.records import Contribution
 
-__all__ = ["by_name", "check_accepted", "check_deferred", "check_offer", "check_workers", "num_gradients_of"]
-
 _MAX_LAG = 2**64 - 1
 """Between two steps of int64."""
 

@@ -19,8 +19,6 @@ from numpy.typing import NDArray
 
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError
 
-__all__ = ["HALF_WRITTEN", "read_checkpoint", "read_spec", "sync_folder", "write_checkpoint"]
-
 HALF_WRITTEN = re.compile(r"\.[0-9a-f]{16}\.gradquorum\.tmp")
 """The name of a file that is being written, however long that of the file it will be."""
 _FORMAT = "gradquorum.round"

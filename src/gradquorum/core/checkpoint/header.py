@@ -9,17 +9,6 @@ import msgspec
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.rounds.membership import Worker
 
-__all__ = [
-    "VERSION",
-    "BatchHeader",
-    "ContributionHeader",
-    "Header",
-    "MarksHeader",
-    "check_worker_can_be_saved",
-    "from_json",
-    "to_json",
-]
-
 VERSION = 1
 """Raised when what is saved changes so that an older release would misread it."""
 

@@ -34,8 +34,6 @@ from gradquorum.core.rounds.dedup import Marks, check_marks
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.records import Batch, Contribution, Forms, Snapshot, conflict, merged_forms
 
-__all__ = ["decode", "encode"]
-
 _HEADER = "header"
 
 

@@ -5,21 +5,9 @@ from __future__ import annotations
 import importlib.util
 import warnings
 
-from gradquorum.core.engine.interface import AbstractEngine, ReducerSpec
+from gradquorum.core.engine.interface import AbstractEngine
 from gradquorum.core.engine.reference import ReferenceEngine
 from gradquorum.core.errors import InvalidArgumentError, level_of_caller
-
-__all__ = [
-    "TENSOR_MEMORY",
-    "AbstractEngine",
-    "ReducerSpec",
-    "available_engines",
-    "coo_memory",
-    "coo_tensors",
-    "engine_name",
-    "get_engine",
-    "trim_memory",
-]
 
 
 def _engines_here() -> dict[str, AbstractEngine]:

@@ -19,32 +19,16 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
+from gradquorum.core.engine.records import ReducerSpec
+
 if TYPE_CHECKING:
     from gradquorum.core.engine.partition import PackedRows
     from gradquorum.core.engine.records import DenseParts, SparseParts
-
-__all__ = ["AbstractDenseReducer", "AbstractEngine", "AbstractSparseReducer", "Block", "PlainBlock", "ReducerSpec"]
-
-
-class ReducerSpec(NamedTuple):
-    """What fixes the arithmetic of one member of a round.
-
-    Attributes:
-        dtype: of the gradients and of the result.
-        accumulate_dtype: of the sums.
-        reduction_type: ``"MEAN"``, ``"SUM"``, ``"MEAN_BY_COUNT"`` or ``"MEAN_BY_WEIGHT"``.
-        num_threads: threads that a merge may use; None for all cores of this process.
-    """
-
-    dtype: np.dtype[Any]
-    accumulate_dtype: np.dtype[Any]
-    reduction_type: str
-    num_threads: int | None = None
 
 
 class Block(Protocol):

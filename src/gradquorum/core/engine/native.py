@@ -19,12 +19,9 @@ from gradquorum.core.engine.interface import (
     AbstractSparseReducer,
     Block,
     PlainBlock,
-    ReducerSpec,
 )
 from gradquorum.core.engine.partition import PackedRows
-from gradquorum.core.engine.records import DenseParts, SparseParts, as_plain
-
-__all__ = ["NativeEngine"]
+from gradquorum.core.engine.records import DenseParts, ReducerSpec, SparseParts, as_plain
 
 atexit.register(_native.end_calls)
 

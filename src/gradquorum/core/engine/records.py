@@ -13,12 +13,26 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.dtypes import is_bfloat16, real_dtype
-from gradquorum.core.engine.interface import ReducerSpec
 from gradquorum.core.errors import InvalidArgumentError
 
-__all__ = ["DenseParts", "SparseParts", "as_plain"]
-
 Arrays = Mapping[str, NDArray[Any]]
+
+
+class ReducerSpec(NamedTuple):
+    """What fixes the arithmetic of one member of a round.
+
+    Attributes:
+        dtype: of the gradients and of the result.
+        accumulate_dtype: of the sums.
+        reduction_type: ``"MEAN"``, ``"SUM"``, ``"MEAN_BY_COUNT"`` or ``"MEAN_BY_WEIGHT"``.
+        num_threads: threads that a merge may use; None for all cores of this process.
+    """
+
+    dtype: np.dtype[Any]
+    accumulate_dtype: np.dtype[Any]
+    reduction_type: str
+    num_threads: int | None = None
+
 
 _LATE = "late."
 _WEIGHTS = ReducerSpec(np.dtype(np.float64), np.dtype(np.float64), "SUM")

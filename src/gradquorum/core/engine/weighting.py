@@ -19,19 +19,10 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from gradquorum.core.dtypes import convert, real_dtype
-from gradquorum.core.engine.interface import (
-    AbstractDenseReducer,
-    AbstractEngine,
-    AbstractSparseReducer,
-    Block,
-    ReducerSpec,
-)
-from gradquorum.core.engine.records import DenseParts, SparseParts
+from gradquorum.core.dtypes import convert, keeps_every_number, real_dtype
+from gradquorum.core.engine.interface import AbstractDenseReducer, AbstractEngine, AbstractSparseReducer, Block
+from gradquorum.core.engine.records import DenseParts, ReducerSpec, SparseParts
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.core.floats import keeps_every_number
-
-__all__ = ["weighing_dense_reducer", "weighing_sparse_reducer"]
 
 
 def weighing_sparse_reducer(engine: AbstractEngine, spec: ReducerSpec) -> AbstractSparseReducer:

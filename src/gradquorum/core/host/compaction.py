@@ -10,8 +10,6 @@ from gradquorum.core.inputs.specs import DenseSpec, RoundSpec
 from gradquorum.core.rounds.records import CONTRIBUTION_BYTES, Contribution, Prefix
 from gradquorum.core.rounds.round import Round
 
-__all__ = ["Compactor", "trim_large"]
-
 _FROM_BYTES = 1 << 20
 """Size of a log from which compacting it is worth a look."""
 _GROWTH = 2.5

@@ -17,13 +17,11 @@ from gradquorum.core.host.reducers import make_reducers, plainest
 from gradquorum.core.inputs.specs import DenseSpec, RoundSpec, SparseSpec
 from gradquorum.core.inputs.validation import CheckedGradient, CheckedSparse, check_row_shape
 from gradquorum.core.rounds.membership import sort_workers, worker_key
-from gradquorum.core.rounds.records import Batch, Contribution, FormConflict, LagConflict, NotFinite
+from gradquorum.core.rounds.records import Batch, Contribution, FormConflict, LagConflict, Merged, NotFinite, Terms
 from gradquorum.core.rounds.round import Round
-from gradquorum.core.rounds.waiters import Deadline, Handle
+from gradquorum.core.rounds.waiters import Handle
+from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt
-from gradquorum.targets.interface import Merged, Terms
-
-__all__ = ["RoundHost"]
 
 
 class RoundHost:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from gradquorum.core.engine import AbstractEngine, ReducerSpec, get_engine
+from gradquorum.core.engine import get_engine
+from gradquorum.core.engine.interface import AbstractEngine
+from gradquorum.core.engine.records import ReducerSpec
 from gradquorum.core.engine.weighting import weighing_dense_reducer, weighing_sparse_reducer
 from gradquorum.core.inputs.arrays import MAX_INT64
 from gradquorum.core.inputs.specs import DenseSpec, RoundSpec, SparseSpec
-
-__all__ = ["make_mergers", "make_reducers", "plainest"]
 
 
 def make_reducers(spec: RoundSpec, *, num_threads: int | None = None) -> list[Any]:

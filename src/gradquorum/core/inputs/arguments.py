@@ -13,16 +13,6 @@ from gradquorum.core.dtypes import round_weight
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 from gradquorum.core.inputs.arrays import as_integer
 
-__all__ = [
-    "check_choice",
-    "check_count",
-    "check_flag",
-    "check_sequence",
-    "check_timeout",
-    "check_weight",
-    "check_worker",
-]
-
 _NO_NUMBERS = (bool, np.bool_, np.timedelta64)
 """What counts as a number for Python, but is none here. Of a duration in nanoseconds it would make as many seconds."""
 

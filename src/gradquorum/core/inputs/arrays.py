@@ -14,17 +14,6 @@ from gradquorum.core.dtypes import convert, is_bfloat16
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError, no_memory
 from gradquorum.core.inputs.frameworks import check_concrete, from_torch, is_tensorflow, is_torch
 
-__all__ = [
-    "MAX_INT64",
-    "as_contiguous",
-    "as_dims",
-    "as_index_vector",
-    "as_integer",
-    "as_values",
-    "check_order",
-    "in_native_order",
-]
-
 MAX_INT64 = 2**63 - 1
 _NO_ARRAYS = (int, float, complex, list, tuple, range)
 """What is converted, not refused, when its dtype differs."""

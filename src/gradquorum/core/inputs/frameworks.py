@@ -13,8 +13,6 @@ from numpy.typing import NDArray
 
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 
-__all__ = ["check_concrete", "from_torch", "is_tensorflow", "is_torch", "split_sparse"]
-
 
 def _loaded(module: str, name: str) -> Any:
     """Return a class of a framework for `isinstance`; if that is not loaded, (), of which nothing is an instance."""

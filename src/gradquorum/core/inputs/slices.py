@@ -14,8 +14,6 @@ from gradquorum.core.inputs.specs import SparseSpec
 from gradquorum.core.inputs.validation import CheckedSparse, Dims, check_dims, check_row_shape, check_sparse
 from gradquorum.core.values.gradients import SparseGradient
 
-__all__ = ["check_slices"]
-
 
 def check_slices(spec: SparseSpec, where: str, gradient: Any, local_step: Any) -> tuple[CheckedSparse, int | None]:
     """Check one sparse gradient, given whole or as a list of parts, and return it with its step.

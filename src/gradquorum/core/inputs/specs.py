@@ -9,13 +9,12 @@ from typing import Any, Literal, NamedTuple, NoReturn, Self, get_args
 import numpy as np
 
 from gradquorum.core.dtypes import accumulate_dtype_of, as_dtype, real_dtype
-from gradquorum.core.engine import ReducerSpec, get_engine
+from gradquorum.core.engine import get_engine
+from gradquorum.core.engine.records import ReducerSpec
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 from gradquorum.core.inputs.arguments import check_choice, check_count, check_flag
 from gradquorum.core.inputs.arrays import as_dims
 from gradquorum.core.inputs.staleness import STRICT, AbstractStaleness, Staleness, as_policy
-
-__all__ = ["AbstractSpec", "DenseSpec", "EngineName", "Options", "Reduction", "RoundSpec", "SparseSpec"]
 
 EngineName = Literal["native", "reference"]
 Reduction = Literal["MEAN", "SUM", "MEAN_BY_COUNT", "MEAN_BY_WEIGHT"]

@@ -22,18 +22,6 @@ from typing import Any, Literal, NoReturn
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_count
 
-__all__ = [
-    "STRICT",
-    "AbstractStaleness",
-    "Defer",
-    "Staleness",
-    "Weighted",
-    "Window",
-    "as_policy",
-    "from_words",
-    "to_words",
-]
-
 
 class AbstractStaleness:
     """A policy for late gradients. Immutable; policies with the same settings are equal.

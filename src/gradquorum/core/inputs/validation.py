@@ -14,20 +14,6 @@ from gradquorum.core.inputs.arrays import as_contiguous, as_dims, as_index_vecto
 from gradquorum.core.inputs.frameworks import is_torch
 from gradquorum.core.inputs.specs import MAX_BYTES, DenseSpec, SparseSpec
 
-__all__ = [
-    "CheckedDense",
-    "CheckedGradient",
-    "CheckedSparse",
-    "Dims",
-    "check_dense",
-    "check_dims",
-    "check_row_shape",
-    "check_sparse",
-    "check_step",
-    "empty_sparse",
-    "plain_sparse",
-]
-
 Dims = Sequence[int | None]
 _INT64 = np.dtype(np.int64)
 _SURELY_FITS = 2**55

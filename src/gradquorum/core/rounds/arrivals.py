@@ -23,8 +23,6 @@ from typing import NamedTuple
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.system.clock import monotonic
 
-__all__ = ["ArrivalReport", "Arrivals", "QuorumFigures", "arrival_report"]
-
 MOST_ARRIVALS = 1024
 """Of one round; those that come after it are not recorded."""
 

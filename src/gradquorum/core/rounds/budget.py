@@ -5,18 +5,8 @@ from __future__ import annotations
 from collections import deque
 
 from gradquorum.core.errors import DeadlineExceededError, ResourceExhaustedError
-from gradquorum.core.rounds.waiters import (
-    Deadline,
-    Handle,
-    RLock,
-    Waiter,
-    cancel_closed,
-    join_line,
-    wait_in_line,
-    wake_all,
-)
-
-__all__ = ["Budget"]
+from gradquorum.core.rounds.waiters import Handle, RLock, Waiter, cancel_closed, join_line, wait_in_line, wake_all
+from gradquorum.core.system.clock import Deadline
 
 
 class Budget:

@@ -7,8 +7,6 @@ from msgspec import Struct
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.values.receipts import STATUSES, ApplyStatus
 
-__all__ = ["NO_MARKS", "WINDOW", "Marks", "check_marks"]
-
 WINDOW = 64
 """How far below a worker's highest sequence a number may still arrive."""
 

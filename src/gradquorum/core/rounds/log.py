@@ -7,8 +7,6 @@ from collections.abc import Iterable
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.records import Contribution, Forms, conflict, merged_forms
 
-__all__ = ["Log"]
-
 
 class Log:
     """Gradients in the order in which they count. Guarded by the lock of its round, until it is detached.

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-__all__ = ["Membership", "Worker", "sort_workers", "worker_key"]
-
 Worker = int | str
 
 

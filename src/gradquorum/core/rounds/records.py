@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec import Struct
@@ -10,23 +10,6 @@ from msgspec.structs import replace
 
 if TYPE_CHECKING:
     from gradquorum.core.rounds.dedup import Marks
-
-__all__ = [
-    "CONTRIBUTION_BYTES",
-    "Batch",
-    "Contribution",
-    "Figures",
-    "FormConflict",
-    "Forms",
-    "LagConflict",
-    "NotFinite",
-    "Overview",
-    "Prefix",
-    "Snapshot",
-    "check_forms",
-    "conflict",
-    "merged_forms",
-]
 
 Forms = tuple[tuple[int, ...] | None, ...]
 """For each member the shape of a row (dense: of the array), None where it is not known."""
@@ -81,6 +64,17 @@ class NotFinite(Exception):
 
 CONTRIBUTION_BYTES = 1 << 10
 """About what a contribution takes besides the rows of its blocks: objects of Python's and of the engine."""
+
+
+class Terms(Struct, frozen=True, eq=False, gc=False):
+    """What goes with a gradient on its way to the round: checked, but for what only the round can know."""
+
+    local_step: int | None
+    worker: int | str | None = None
+    sequence: int | None = None
+    weight: float = 1.0
+    lend: bool = False
+    timeout: float | None = None
 
 
 class Contribution(Struct, eq=False, weakref=True):
@@ -139,6 +133,24 @@ class Batch(Struct, eq=False):
     def with_serial(self, serial: int) -> Batch:
         """Return the same round as one that was detached at another time."""
         return replace(self, serial=serial)
+
+
+class Merged(Struct, frozen=True, eq=False):
+    """A round, merged: for each member what its reducer returns.
+
+    Attributes:
+        members: sparse: `(indices [r], values [r, *row], counts [r])`; dense: an array.
+        num_gradients: in the round.
+        step: the round's step before it was detached.
+        workers: the named workers whose gradients are in it, sorted.
+        left_out: the numbers of members that all gradients left out; these have no rows, or are zeros.
+    """
+
+    members: Sequence[Any]
+    num_gradients: int
+    step: int
+    workers: tuple[int | str, ...]
+    left_out: tuple[int, ...] = ()
 
 
 class Prefix(Struct, eq=False, weakref=True):

@@ -11,21 +11,7 @@ from msgspec import Struct
 
 from gradquorum.core.errors import CancelledError, GradQuorumError
 from gradquorum.core.rounds.records import Batch
-from gradquorum.core.system.clock import monotonic
-
-__all__ = [
-    "Deadline",
-    "Handle",
-    "RLock",
-    "Ticket",
-    "Waiter",
-    "cancel_closed",
-    "check_may_wait",
-    "join_line",
-    "leave_line",
-    "wait_in_line",
-    "wake_all",
-]
+from gradquorum.core.system.clock import Deadline, monotonic
 
 RLock = Any
 """`threading.RLock` is a function to the type checker. One lock for a round and all that belongs to it."""
@@ -42,28 +28,6 @@ class Handle:
     def __init__(self) -> None:
         self.closed = False
         """Guarded by the round's lock."""
-
-
-class Deadline:
-    """A moment on the monotonic clock, or never."""
-
-    __slots__ = ("at", "timeout")
-
-    def __init__(self, timeout: float | None) -> None:
-        self.timeout = timeout
-        self.at = float("inf") if timeout is None else monotonic() + timeout
-
-    @property
-    def passed(self) -> bool:
-        """Whether it lies behind us."""
-        return monotonic() >= self.at
-
-    def check(self) -> None:
-        """Raise if the caller has given up meanwhile; only those of a server's clients can."""
-
-    def left(self, at_most: float = threading.TIMEOUT_MAX) -> float:
-        """Return the seconds left, not below 0 and not above `at_most`."""
-        return min(max(self.at - monotonic(), 0.0), at_most)
 
 
 class Waiter(Struct, eq=False):

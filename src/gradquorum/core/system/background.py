@@ -18,8 +18,6 @@ from typing import Any
 from gradquorum.core.system.clock import monotonic
 from gradquorum.core.system.threads import Daemon
 
-__all__ = ["Background", "Timer", "background"]
-
 _MAX_THREADS = 32
 _MAX_IDLE = 2
 _MAX_CANCELLED = 64

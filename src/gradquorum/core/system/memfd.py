@@ -24,8 +24,6 @@ from typing import Any, NamedTuple, TypeVar
 
 from gradquorum.core.errors import GradQuorumError, ResourceExhaustedError, UnavailableError, no_descriptor
 
-__all__ = ["MemoryFile", "MemoryHandle", "make_sealed", "map_private", "map_shared"]
-
 T = TypeVar("T")
 
 # Linux's own numbers: a Python that was built for an old C library, as conda's is, does not have their names.

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 import threading
 from collections.abc import Callable
-
-__all__ = ["Daemon", "after_other_threads"]
+from queue import Empty, SimpleQueue
+from typing import Any
+from weakref import WeakValueDictionary
 
 
 class Daemon(threading.Thread):
@@ -56,3 +58,39 @@ def after_other_threads(work: Callable[[], object]) -> None:
 def _program_threads() -> list[threading.Thread]:
     others = (thread for thread in threading.enumerate() if thread is not threading.main_thread())
     return [thread for thread in others if thread.is_alive() and not thread.daemon and type(thread) is not _LastThread]
+
+
+class KeyLocks:
+    """A reentrant lock for each key, `locks[key]`, which exists as long as somebody has it.
+
+    So that what takes long for one key, such as a connection to a server that hangs, holds up nobody with another.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+        self._locks: WeakValueDictionary[str, Any] = WeakValueDictionary()
+
+    def __getitem__(self, key: str) -> Any:
+        with self._lock:
+            return self._locks.setdefault(key, threading.RLock())
+
+
+class Gate:
+    """An event. A KeyboardInterrupt at any moment of a wait does it no harm, as it would a `threading.Event`."""
+
+    def __init__(self) -> None:
+        self.is_open = False
+        self._queue: SimpleQueue[None] = SimpleQueue()
+
+    def set(self) -> None:
+        """Open it, for good."""
+        self.is_open = True
+        self._queue.put(None)
+
+    def wait(self, seconds: float) -> bool:
+        """Wait until it is open; False if the seconds pass first."""
+        if not self.is_open:
+            with contextlib.suppress(Empty):
+                self._queue.get(timeout=seconds)
+                self._queue.put(None)  # for whoever waits besides
+        return self.is_open

@@ -12,8 +12,6 @@ from numpy.typing import NDArray
 from gradquorum.core.dtypes import convert, is_bfloat16, real_dtype
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 
-__all__ = ["Norm", "check_max_norm", "clip_rows", "is_finite", "norm_of", "row_norms", "scale"]
-
 _PIECE = 1 << 16
 """Numbers looked at at once: the copies in float64 stay in the cache."""
 _SAFE = (1e-280, 1e280)

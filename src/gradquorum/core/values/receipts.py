@@ -8,8 +8,6 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
-__all__ = ["STATUSES", "ApplyReceipt", "ApplyStatus"]
-
 
 class ApplyStatus(enum.Enum):
     """What happened to a gradient."""

@@ -8,8 +8,6 @@ from typing import Any
 from gradquorum.core.errors import GradQuorumError, UnavailableError
 from gradquorum.core.inputs.specs import RoundSpec
 
-__all__ = ["connection", "find_coordinator", "make_coordinator", "make_shards", "the_ray", "was_restarted"]
-
 _PREFIX = "gradquorum:"
 _MAX_CONCURRENCY = 100_000
 """Takes that wait, and processes that are watched, are pending calls."""

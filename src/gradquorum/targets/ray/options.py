@@ -10,8 +10,6 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_choice, check_count
 from gradquorum.core.inputs.arrays import as_integer
 
-__all__ = ["Target"]
-
 
 class Target:
     """Says where on a Ray cluster to create a round, and how. Can be pickled.

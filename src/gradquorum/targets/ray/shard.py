@@ -16,8 +16,6 @@ from gradquorum.targets.ray.protocol.codec import unpack_plans, unpack_rows
 from gradquorum.targets.ray.protocol.messages import Entry, Failure, Key, Plan, Recorded, Rows, Void
 from gradquorum.targets.ray.protocol.sharding import dense_shard
 
-__all__ = ["Shard"]
-
 R = TypeVar("R")
 
 

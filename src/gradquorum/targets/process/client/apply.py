@@ -13,16 +13,14 @@ from gradquorum.core.errors import no_memory
 from gradquorum.core.host.reducers import make_mergers, plainest
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.inputs.validation import CheckedDense, CheckedGradient, CheckedSparse, plain_sparse
+from gradquorum.core.rounds.records import Terms
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.codec import to_worker
-from gradquorum.targets.interface import Terms
 from gradquorum.targets.process.client.connection import Connection
 from gradquorum.targets.process.client.session import Client
 from gradquorum.targets.process.protocol import messages as m
 from gradquorum.targets.process.protocol.layout import gradient_parts, is_lent, write
 from gradquorum.targets.process.protocol.receipts import to_receipt
-
-__all__ = ["Sender"]
 
 INLINE_BYTES = 1 << 12
 """Up to here a gradient travels within the message."""

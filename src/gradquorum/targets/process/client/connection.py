@@ -15,8 +15,6 @@ from gradquorum.targets.process.protocol.channel import Channel
 from gradquorum.targets.process.protocol.codec import encode
 from gradquorum.targets.process.protocol.memory import as_bytes
 
-__all__ = ["Connection"]
-
 
 class Connection:
     """One connection with its blocks of shared memory. One call at a time uses it."""

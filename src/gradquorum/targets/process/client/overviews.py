@@ -13,8 +13,6 @@ from gradquorum.targets.process.client.session import client_of
 from gradquorum.targets.process.protocol import messages as m
 from gradquorum.targets.process.server.registry import HostedRound
 
-__all__ = ["look", "to_overviews"]
-
 
 def to_overviews(rounds: Iterable[HostedRound]) -> m.Overviews:
     """Return what a server tells an onlooker."""

@@ -15,8 +15,7 @@ import msgspec
 
 from gradquorum.core.errors import ClosedError, UnavailableError
 from gradquorum.core.system.clock import monotonic
-from gradquorum.core.system.key_locks import KeyLocks
-from gradquorum.core.system.threads import after_other_threads
+from gradquorum.core.system.threads import KeyLocks, after_other_threads
 from gradquorum.targets.futures import LongWait
 from gradquorum.targets.process.client.connection import Connection
 from gradquorum.targets.process.protocol import messages as m
@@ -25,8 +24,6 @@ from gradquorum.targets.process.protocol.channel import ANSWER_SECONDS, AUTHENTI
 from gradquorum.targets.process.protocol.codec import FROM_SERVER, encode, encode_request
 from gradquorum.targets.process.protocol.failures import to_error
 from gradquorum.targets.process.protocol.reentrancy import check_outside
-
-__all__ = ["Client", "client_of", "connect_to"]
 
 _MAX_IDLE = 16
 _MAX_REPLY_BYTES = 1 << 30

@@ -6,16 +6,13 @@ import threading
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
-from gradquorum.core.system.gate import Gate
-from gradquorum.core.system.threads import Daemon
+from gradquorum.core.system.threads import Daemon, Gate
 from gradquorum.targets.futures import try_to_resolve
 from gradquorum.targets.process.client.connection import Connection
 from gradquorum.targets.process.client.session import Client
 from gradquorum.targets.process.protocol import messages as m
 from gradquorum.targets.process.protocol.channel import BrokenChannel
 from gradquorum.targets.process.protocol.codec import encode
-
-__all__ = ["Handover", "WaitingTake"]
 
 T = TypeVar("T")
 

@@ -19,12 +19,13 @@ from gradquorum.core.errors import ClosedError, GradQuorumError, UnavailableErro
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.arrivals import ArrivalReport, QuorumFigures
+from gradquorum.core.rounds.records import Merged, Terms
 from gradquorum.core.system.background import background
 from gradquorum.core.system.memfd import map_private
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.codec import from_text, from_worker, to_text, to_worker
 from gradquorum.targets.futures import LongWait, TakeFuture, log_waiting, outcome_of
-from gradquorum.targets.interface import AbstractTarget, Merged, Terms
+from gradquorum.targets.interface import AbstractTarget
 from gradquorum.targets.process.client.apply import Sender
 from gradquorum.targets.process.client.connection import Connection
 from gradquorum.targets.process.client.session import Client, client_of
@@ -38,8 +39,6 @@ from gradquorum.targets.process.protocol.memory import as_bytes
 from gradquorum.targets.process.protocol.reentrancy import is_inside, log_discarded
 from gradquorum.targets.process.protocol.specs import from_spec, to_spec
 from gradquorum.targets.process.protocol.state import receive_state, send_state
-
-__all__ = ["ProcessTarget", "open_remote"]
 
 T = TypeVar("T")
 

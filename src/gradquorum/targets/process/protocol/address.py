@@ -19,8 +19,6 @@ import weakref
 from gradquorum.core.errors import InvalidArgumentError, UnavailableError, no_descriptor
 from gradquorum.core.system.clock import monotonic
 
-__all__ = ["Address", "as_path", "check_key", "dial", "find_key", "is_of_program", "know_key", "known_key"]
-
 _KEY_SUFFIX = ".key"
 _KEY_BYTES = 32
 _MARK = b"gradquorum server\n"

@@ -32,8 +32,6 @@ from gradquorum.core.system.clock import monotonic
 from gradquorum.targets.process.protocol.address import is_of_program, sockets
 from gradquorum.targets.process.protocol.messages import MAX_MESSAGE_BYTES
 
-__all__ = ["ANSWER_SECONDS", "AUTHENTICATE_SECONDS", "HEARTBEAT_SECONDS", "BrokenChannel", "Channel"]
-
 ANSWER_SECONDS = 30.0
 """Whoever hears nothing for so long takes the other side for dead."""
 AUTHENTICATE_SECONDS = 2.0

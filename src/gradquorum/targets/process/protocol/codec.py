@@ -8,8 +8,6 @@ from msgspec import Struct
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.targets.process.protocol import messages as m
 
-__all__ = ["FROM_CLIENT", "FROM_SERVER", "encode", "encode_request"]
-
 FROM_CLIENT = msgspec.msgpack.Decoder(
     m.Hello
     | m.Open

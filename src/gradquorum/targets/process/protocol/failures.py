@@ -9,8 +9,6 @@ from gradquorum.core.errors import GradQuorumError, ResourceExhaustedError
 from gradquorum.targets.codec import from_text, from_worker, to_text, to_worker
 from gradquorum.targets.process.protocol.messages import MAX_TEXT_BYTES, Failure
 
-__all__ = ["to_error", "to_failure"]
-
 _MAX_CHARACTERS = MAX_TEXT_BYTES // 4
 
 _ERRORS: dict[str, type[GradQuorumError]] = {

@@ -22,19 +22,6 @@ from gradquorum.targets.codec import from_text, to_text
 from gradquorum.targets.process.protocol.memory import make_memory
 from gradquorum.targets.process.protocol.messages import Part
 
-__all__ = [
-    "LEND_FROM_BYTES",
-    "arrays_of",
-    "gradient_parts",
-    "is_lent",
-    "late_error_of",
-    "num_bytes_of",
-    "num_gradient_bytes",
-    "result_parts",
-    "write",
-    "write_file",
-]
-
 LEND_FROM_BYTES = 1 << 17
 """Smaller gradients are copied: a block costs descriptors and pages, and is free again at once."""
 _INT64 = np.dtype(np.int64)

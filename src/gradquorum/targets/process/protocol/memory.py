@@ -16,8 +16,6 @@ from numpy.typing import NDArray
 from gradquorum.core.errors import ResourceExhaustedError
 from gradquorum.core.system.memfd import make_sealed, map_shared
 
-__all__ = ["SharedMemory", "as_bytes", "make_memory"]
-
 _LARGE_BYTES = 1 << 24
 """From here on it is worth asking first whether there is so much memory."""
 

@@ -14,8 +14,6 @@ from msgspec import Meta, Struct
 
 from gradquorum.core.errors import InvalidArgumentError
 
-__all__ = ["MAX_IDS", "MAX_MESSAGE_BYTES", "MAX_TEXT_BYTES", "VERSION", "check"]
-
 VERSION = 1
 """Of the protocol. Client and server of different versions part at once, and say so."""
 MAX_MESSAGE_BYTES = 1 << 20

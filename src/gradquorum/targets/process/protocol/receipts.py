@@ -5,8 +5,6 @@ from __future__ import annotations
 from gradquorum.core.values.receipts import STATUSES, ApplyReceipt
 from gradquorum.targets.process.protocol.messages import Judged
 
-__all__ = ["to_judged", "to_receipt"]
-
 
 def to_judged(receipt: ApplyReceipt, freed: tuple[int, ...], reclaimed: tuple[int, ...]) -> Judged:
     """Return a receipt as it travels, with what the client is to know of its blocks."""

@@ -12,8 +12,6 @@ from collections.abc import Callable
 
 from gradquorum.core.errors import GradQuorumError
 
-__all__ = ["check_outside", "forget", "forget_all", "is_inside", "log_discarded", "remember"]
-
 _logger = logging.getLogger("gradquorum")
 
 _servers: dict[str, Callable[[], bool]] = {}

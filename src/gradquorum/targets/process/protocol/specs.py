@@ -14,8 +14,6 @@ from gradquorum.core.inputs.staleness import from_words, to_words
 from gradquorum.targets.codec import from_text, to_text
 from gradquorum.targets.process.protocol.messages import MemberSpec, Spec
 
-__all__ = ["from_json", "from_spec", "to_json", "to_spec"]
-
 
 def to_spec(spec: RoundSpec) -> Spec:
     """Return the spec of a round as it travels.

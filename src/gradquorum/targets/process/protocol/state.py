@@ -18,17 +18,15 @@ from numpy.typing import NDArray
 
 from gradquorum.core.engine.partition import aligned
 from gradquorum.core.errors import DeadlineExceededError, InvalidArgumentError, ResourceExhaustedError
+from gradquorum.core.rounds.records import Terms
 from gradquorum.core.system.memfd import map_private
 from gradquorum.targets.codec import from_text, to_text
-from gradquorum.targets.interface import Terms
 from gradquorum.targets.process.client.apply import Sender
 from gradquorum.targets.process.client.connection import Connection
 from gradquorum.targets.process.client.session import Client
 from gradquorum.targets.process.protocol import messages as m
 from gradquorum.targets.process.protocol.layout import num_bytes_of, write, write_file
 from gradquorum.targets.process.protocol.memory import as_bytes
-
-__all__ = ["pack", "receive_state", "send_state", "unpack"]
 
 _DTYPES = {dtype.str: dtype for dtype in map(np.dtype, "BHILQbhilqefd")}
 """Those of states; no others are let in."""

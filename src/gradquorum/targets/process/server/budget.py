@@ -11,17 +11,15 @@ import threading
 from typing import TYPE_CHECKING
 
 from gradquorum.core.errors import CancelledError, DeadlineExceededError, ResourceExhaustedError
-from gradquorum.core.rounds.waiters import Deadline, Handle
-from gradquorum.core.system.clock import monotonic
-from gradquorum.targets.interface import Terms
+from gradquorum.core.rounds.records import Terms
+from gradquorum.core.rounds.waiters import Handle
+from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.targets.process.protocol.channel import BrokenChannel
 from gradquorum.targets.process.server.registry import HostedRound
 
 if TYPE_CHECKING:
     from gradquorum.targets.process.server.connection import Link
     from gradquorum.targets.process.server.service import Service
-
-__all__ = ["Room"]
 
 _LOOK_SECONDS = 0.05
 _SETTLE_SECONDS = 0.01

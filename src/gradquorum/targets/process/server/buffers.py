@@ -15,8 +15,6 @@ from numpy.typing import NDArray
 from gradquorum.targets.process.protocol.layout import LEND_FROM_BYTES
 from gradquorum.targets.process.protocol.memory import as_bytes
 
-__all__ = ["Blocks"]
-
 _FIRST_LOANS, _MOST_LOANS = 4, 8
 """So many blocks of one connection may be lent to rounds, at first and at most; further gradients are copied."""
 _COPIES_PER_BLOCK = 16

@@ -21,8 +21,6 @@ from gradquorum.core.rounds.waiters import Handle
 from gradquorum.targets.interface import PRIVATE
 from gradquorum.targets.process.protocol.specs import from_json, to_json
 
-__all__ = ["Checkpoints", "RoundFile"]
-
 _SUFFIX = ".safetensors"
 _LOCK_NAME = ".gradquorum.lock"
 _MAX_NAME_BYTES = 255

@@ -12,9 +12,8 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from gradquorum.core.errors import ClosedError, GradQuorumError, UnavailableError
-from gradquorum.core.rounds.waiters import Deadline
 from gradquorum.core.system.background import background
-from gradquorum.core.system.clock import monotonic
+from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.targets.process.protocol.channel import AUTHENTICATE_SECONDS, HEARTBEAT_SECONDS, BrokenChannel, Channel
 from gradquorum.targets.process.protocol.codec import FROM_CLIENT, encode
 from gradquorum.targets.process.protocol.failures import to_failure
@@ -43,8 +42,6 @@ from gradquorum.targets.process.server.take import Taking
 
 if TYPE_CHECKING:
     from gradquorum.targets.process.server.service import Service
-
-__all__ = ["Link"]
 
 _RETRACT_SECONDS = 0.1
 """How long after its acknowledgement a round can be given back, unless the client goes on before."""

@@ -28,11 +28,11 @@ from gradquorum.core.inputs.validation import (
 )
 from gradquorum.core.rounds.arrivals import arrival_report
 from gradquorum.core.rounds.membership import Worker
-from gradquorum.core.rounds.waiters import Deadline, Handle
-from gradquorum.core.system.clock import monotonic
+from gradquorum.core.rounds.records import Terms
+from gradquorum.core.rounds.waiters import Handle
+from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.codec import from_text, from_worker, to_text
-from gradquorum.targets.interface import Terms
 from gradquorum.targets.process.client.overviews import to_overviews
 from gradquorum.targets.process.protocol import messages as m
 from gradquorum.targets.process.protocol.channel import HEARTBEAT_SECONDS, BrokenChannel
@@ -50,8 +50,6 @@ from gradquorum.targets.process.server.registry import HostedRound
 
 if TYPE_CHECKING:
     from gradquorum.targets.process.server.connection import Link
-
-__all__ = ["ANSWERS"]
 
 
 class _Slice(Deadline):

@@ -25,8 +25,6 @@ from gradquorum.targets.local import LocalTarget
 from gradquorum.targets.process.protocol.reentrancy import is_inside, log_discarded
 from gradquorum.targets.process.server.checkpoints import Checkpoints, RoundFile
 
-__all__ = ["HostedRound", "HostedTarget", "Rounds"]
-
 _FAILURE_SECONDS = 60.0
 """How often a round is logged that still cannot be saved."""
 _DISCARDED = "%d gradients were discarded: the round %s ended with its last handle, which nobody had closed"

@@ -18,8 +18,7 @@ from gradquorum.core.errors import ClosedError, InvalidArgumentError
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.system.background import background
 from gradquorum.core.system.clock import monotonic
-from gradquorum.core.system.gate import Gate
-from gradquorum.core.system.threads import Daemon, after_other_threads
+from gradquorum.core.system.threads import Daemon, Gate, after_other_threads
 from gradquorum.targets.process.protocol import reentrancy as reentry
 from gradquorum.targets.process.protocol.address import Address
 from gradquorum.targets.process.protocol.channel import HEARTBEAT_SECONDS, Channel
@@ -30,8 +29,6 @@ from gradquorum.targets.process.server.checkpoints import Checkpoints
 from gradquorum.targets.process.server.connection import Link
 from gradquorum.targets.process.server.registry import HostedTarget, Rounds
 from gradquorum.targets.process.server.sessions import Session
-
-__all__ = ["Service"]
 
 _NO_DESCRIPTOR_SECONDS = 0.1
 _QUIET_SECONDS = 0.001

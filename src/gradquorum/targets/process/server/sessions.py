@@ -13,8 +13,6 @@ from gradquorum.targets.process.protocol.codec import encode
 from gradquorum.targets.process.protocol.messages import Bye
 from gradquorum.targets.process.server.registry import HostedRound, Rounds
 
-__all__ = ["Session"]
-
 _BYE_SECONDS = 0.5
 """How long a farewell waits for a message that is being sent. Its client may never read that."""
 

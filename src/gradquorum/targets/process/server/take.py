@@ -8,19 +8,17 @@ import os
 import select
 
 from gradquorum.core.errors import no_descriptor
-from gradquorum.core.rounds.waiters import Deadline, Handle, Ticket
-from gradquorum.core.system.clock import monotonic
+from gradquorum.core.rounds.records import Merged
+from gradquorum.core.rounds.waiters import Handle, Ticket
+from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.targets.codec import to_worker
 from gradquorum.targets.futures import settle
-from gradquorum.targets.interface import Merged
 from gradquorum.targets.process.protocol.channel import BrokenChannel, Channel
 from gradquorum.targets.process.protocol.codec import FROM_CLIENT, encode
 from gradquorum.targets.process.protocol.layout import result_parts, write, write_file
 from gradquorum.targets.process.protocol.memory import as_bytes
 from gradquorum.targets.process.protocol.messages import Cancel, Detached, Queued, Take, Taken, Withdrawn
 from gradquorum.targets.process.server.registry import HostedRound
-
-__all__ = ["INLINE_BYTES", "Taking"]
 
 INLINE_BYTES = 1 << 15
 """Up to here arrays travel within the message; from here on in shared memory, whose set-up costs more than a copy."""

@@ -16,15 +16,13 @@ from gradquorum.core.errors import GradQuorumError, UnavailableError, no_memory
 from gradquorum.core.host.reducers import make_mergers, make_reducers
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.inputs.validation import CheckedDense, CheckedGradient, CheckedSparse
-from gradquorum.core.rounds.waiters import Deadline
+from gradquorum.core.rounds.records import Terms
+from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt
-from gradquorum.targets.interface import Terms
 from gradquorum.targets.ray.client.session import Client
 from gradquorum.targets.ray.protocol.codec import pack_offers, pack_rows, unpack_judged
 from gradquorum.targets.ray.protocol.messages import Failure, Judged, Part, Prepared, Told, Void
 from gradquorum.targets.ray.protocol.sharding import dense_shard
-
-__all__ = ["Sender"]
 
 _MAX_PLAIN_COPY = 1 << 20
 """Bytes of a buffer that Ray copies as `memcpy` does (kMemcopyDefaultThreshold of its serialization)."""

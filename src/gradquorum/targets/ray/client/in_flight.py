@@ -8,11 +8,9 @@ from collections.abc import Mapping
 from gradquorum.core.errors import UnavailableError
 from gradquorum.core.rounds.dedup import NO_MARKS, WINDOW, Marks
 from gradquorum.core.rounds.membership import Worker, sort_workers
+from gradquorum.core.rounds.records import Terms
 from gradquorum.core.values.receipts import ApplyStatus
-from gradquorum.targets.interface import Terms
 from gradquorum.targets.ray.protocol.messages import Judged, Resumed, Standing
-
-__all__ = ["Losses"]
 
 _KEPT = (ApplyStatus.ACCEPTED, ApplyStatus.DEFERRED)
 

@@ -9,15 +9,13 @@ from typing import Any, NamedTuple
 
 from gradquorum.core.errors import ClosedError, GradQuorumError, UnavailableError
 from gradquorum.core.inputs.validation import CheckedGradient
+from gradquorum.core.rounds.records import Terms
 from gradquorum.core.system.threads import Daemon
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.futures import SteadyFuture
-from gradquorum.targets.interface import Terms
 from gradquorum.targets.ray.client.apply import Sender
 from gradquorum.targets.ray.protocol.codec import unpack_judged
 from gradquorum.targets.ray.protocol.messages import Prepared, Void
-
-__all__ = ["PendingApply", "SubmittingTarget", "submitting"]
 
 _MAX_CALLS = 2
 """On their way at the same time: one is judged while the next is put together."""

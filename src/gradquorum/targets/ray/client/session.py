@@ -19,15 +19,11 @@ from typing import Any, NoReturn
 from gradquorum.core.errors import ClosedError, GradQuorumError, ResourceExhaustedError, UnavailableError
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.rounds.membership import Worker
-from gradquorum.core.rounds.waiters import Deadline
-from gradquorum.core.system.clock import monotonic
-from gradquorum.core.system.key_locks import KeyLocks
-from gradquorum.core.system.threads import Daemon
+from gradquorum.core.system.clock import Deadline, monotonic
+from gradquorum.core.system.threads import Daemon, KeyLocks
 from gradquorum.targets.ray.client.in_flight import Losses
 from gradquorum.targets.ray.cluster import connection, find_coordinator, make_coordinator, the_ray
 from gradquorum.targets.ray.protocol.messages import Failure, Opened, Resumed, Void
-
-__all__ = ["Client", "client_for", "drop", "timeouts"]
 
 _BACK_SECONDS = 60.0
 """How long calls wait for a coordinator or shard that is being restarted."""

@@ -16,14 +16,12 @@ from typing import Any, TypeVar
 
 from gradquorum.core.errors import GradQuorumError, ResourceExhaustedError, UnavailableError
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
+from gradquorum.core.rounds.records import Merged
 from gradquorum.core.system.threads import Daemon
 from gradquorum.targets.futures import LongWait, TakeFuture, log_waiting, outcome_of, try_to_resolve
-from gradquorum.targets.interface import Merged
 from gradquorum.targets.ray.client.session import Client, timeouts
 from gradquorum.targets.ray.protocol.messages import Detached, Void
 from gradquorum.targets.ray.protocol.sharding import dense_shard, join, own
-
-__all__ = ["Taker"]
 
 T = TypeVar("T")
 

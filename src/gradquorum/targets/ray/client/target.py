@@ -18,8 +18,9 @@ from gradquorum.core.inputs.specs import DenseSpec, RoundSpec
 from gradquorum.core.inputs.staleness import to_words
 from gradquorum.core.inputs.validation import CheckedGradient, plain_sparse
 from gradquorum.core.rounds.arrivals import ArrivalReport
+from gradquorum.core.rounds.records import Merged, Terms
 from gradquorum.core.values.receipts import ApplyReceipt
-from gradquorum.targets.interface import AbstractTarget, Merged, Terms
+from gradquorum.targets.interface import AbstractTarget
 from gradquorum.targets.ray.client.apply import Sender
 from gradquorum.targets.ray.client.session import Client, client_for, drop, timeouts
 from gradquorum.targets.ray.client.take import Taker
@@ -27,8 +28,6 @@ from gradquorum.targets.ray.client.unpickling import attach_unpickled
 from gradquorum.targets.ray.options import Target
 from gradquorum.targets.ray.protocol.messages import Opened, Standing
 from gradquorum.targets.ray.protocol.sharding import own
-
-__all__ = ["RayTarget", "open_on_ray"]
 
 T = TypeVar("T")
 

@@ -16,8 +16,6 @@ from typing import Any
 from gradquorum.core.system.threads import Daemon
 from gradquorum.targets.interface import AbstractTarget
 
-__all__ = ["PendingTarget", "attach_unpickled"]
-
 _WAIT_SECONDS = 2.0
 """How long unpickling waits: only a handle that has attached keeps its round open when its sender closes."""
 

@@ -25,8 +25,6 @@ from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.coordinator.take import TakeQueue
 from gradquorum.targets.ray.protocol.messages import Failure, Opened, Resumed, Void
 
-__all__ = ["Coordinator"]
-
 C = TypeVar("C", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 _GRACE_SECONDS = 60.0

@@ -7,16 +7,15 @@ from typing import Any
 
 from gradquorum.core.errors import CancelledError, GradQuorumError
 from gradquorum.core.host.host import RoundHost
-from gradquorum.core.rounds.waiters import Deadline, Handle
+from gradquorum.core.rounds.records import Terms
+from gradquorum.core.rounds.waiters import Handle
+from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt
-from gradquorum.targets.interface import Terms
 from gradquorum.targets.ray.coordinator.leases import Leases
 from gradquorum.targets.ray.coordinator.recovery import Incarnations
 from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.protocol.codec import PackedAnswers, pack_judged, unpack_offers
 from gradquorum.targets.ray.protocol.messages import Failure, Judged, Offer, Void
-
-__all__ = ["Offers"]
 
 _NO_VERSION = -1
 """Of what has changed nothing."""

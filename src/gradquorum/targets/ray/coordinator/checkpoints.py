@@ -19,8 +19,6 @@ from gradquorum.core.errors import ClosedError, GradQuorumError, InvalidArgument
 from gradquorum.core.system.clock import monotonic
 from gradquorum.targets.ray.protocol.messages import TakeKey
 
-__all__ = ["Disk"]
-
 _DELIVERED = "delivered"
 _TOKEN_BYTES = 16
 _RECORD = np.dtype([("session", f"V{_TOKEN_BYTES}"), ("number", "<i8")])

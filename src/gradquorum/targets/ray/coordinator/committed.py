@@ -14,8 +14,6 @@ from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.values.receipts import ApplyStatus
 from gradquorum.targets.ray.protocol.messages import Recorded, TakeKey
 
-__all__ = ["Ground", "offered_in"]
-
 _MAX_DELIVERED = 64
 """So many takes are remembered as delivered, in case the coordinator dies before their takers hear of it."""
 _MAX_UNSETTLED = 64

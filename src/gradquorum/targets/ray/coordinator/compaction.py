@@ -12,8 +12,6 @@ from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.rounds.round import Round
 from gradquorum.targets.ray.coordinator.reducers import RemoteReducer, Shards, compacted
 
-__all__ = ["RemoteCompactor"]
-
 _logger = logging.getLogger("gradquorum")
 
 

@@ -7,14 +7,13 @@ from typing import Any
 
 from gradquorum.core.rounds.arrivals import arrival_report
 from gradquorum.core.rounds.membership import Worker
-from gradquorum.core.rounds.waiters import Deadline, Handle
+from gradquorum.core.rounds.waiters import Handle
+from gradquorum.core.system.clock import Deadline
 from gradquorum.targets.ray.coordinator.committed import offered_in
 from gradquorum.targets.ray.coordinator.leases import Leases
 from gradquorum.targets.ray.coordinator.recovery import Incarnations
 from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.protocol.messages import Standing, Void
-
-__all__ = ["Answers"]
 
 
 class Answers:

@@ -9,8 +9,6 @@ from gradquorum.core.rounds.membership import Worker
 from gradquorum.targets.ray.coordinator.recovery import Incarnations
 from gradquorum.targets.ray.coordinator.sessions import Session
 
-__all__ = ["Leases"]
-
 
 class Leases:
     """Lets workers leave with what kept them. Only the coordinator's event loop calls this."""

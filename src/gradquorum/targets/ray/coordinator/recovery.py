@@ -26,8 +26,6 @@ from gradquorum.targets.ray.coordinator.saving import Saving
 from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.protocol.messages import Key, Void
 
-__all__ = ["Incarnations"]
-
 _RETRY_SECONDS = 0.1
 _LOCK_SECONDS, _NEW_LOCK_SECONDS = 120.0, 5.0
 """How long the file of a round may be locked by a predecessor that was killed, and for how long it is for a new one.

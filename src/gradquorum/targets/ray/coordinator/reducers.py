@@ -23,8 +23,6 @@ from gradquorum.targets.ray.protocol.codec import pack_plans
 from gradquorum.targets.ray.protocol.messages import Entry, Failure, Key, OfferedContent, Plan, Void
 from gradquorum.targets.ray.protocol.sharding import dense_shard
 
-__all__ = ["Lease", "RemoteBlock", "RemoteReducer", "Shards", "compacted"]
-
 
 class Lease:
     """Keeps what the shards hold under a key: they are told to let go of it when nothing refers to this any more."""

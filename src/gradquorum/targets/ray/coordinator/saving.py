@@ -16,8 +16,6 @@ from gradquorum.targets.ray.coordinator.checkpoints import Disk
 from gradquorum.targets.ray.coordinator.committed import Ground
 from gradquorum.targets.ray.protocol.messages import TakeKey
 
-__all__ = ["Saving"]
-
 _NOTICE_SECONDS = 2.0
 """How long after a call to a shard has failed we may hear that it has died."""
 

@@ -7,9 +7,8 @@ from collections import deque
 from typing import Any
 
 from gradquorum.core.rounds.membership import Worker
-from gradquorum.core.rounds.waiters import Deadline, Handle, Ticket
-
-__all__ = ["Session", "Take"]
+from gradquorum.core.rounds.waiters import Handle, Ticket
+from gradquorum.core.system.clock import Deadline
 
 _MAX_GIVEN_UP = 1024
 

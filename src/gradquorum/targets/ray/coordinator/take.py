@@ -7,13 +7,12 @@ import functools
 from collections.abc import Mapping
 from typing import Any
 
-from gradquorum.core.rounds.waiters import Deadline, Handle, Ticket
+from gradquorum.core.rounds.waiters import Handle, Ticket
+from gradquorum.core.system.clock import Deadline
 from gradquorum.targets.futures import settle
 from gradquorum.targets.ray.coordinator.recovery import Incarnations
 from gradquorum.targets.ray.coordinator.sessions import Session, Take
 from gradquorum.targets.ray.protocol.messages import Detached, Void
-
-__all__ = ["TakeQueue"]
 
 
 class TakeQueue:

@@ -16,9 +16,9 @@ from numpy.typing import NDArray
 
 from gradquorum.core.engine.partition import values_at
 from gradquorum.core.rounds.dedup import Marks
+from gradquorum.core.rounds.records import Terms
 from gradquorum.core.values.receipts import STATUSES, ApplyReceipt
 from gradquorum.targets.codec import from_text, from_worker, to_text, to_worker
-from gradquorum.targets.interface import Terms
 from gradquorum.targets.ray.protocol.messages import (
     Failure,
     Judged,
@@ -33,18 +33,6 @@ from gradquorum.targets.ray.protocol.messages import (
     Told,
     Void,
 )
-
-__all__ = [
-    "PackedAnswers",
-    "pack_judged",
-    "pack_offers",
-    "pack_plans",
-    "pack_rows",
-    "unpack_judged",
-    "unpack_offers",
-    "unpack_plans",
-    "unpack_rows",
-]
 
 PackedAnswers = bytes | list[Judged | Failure | Void]
 

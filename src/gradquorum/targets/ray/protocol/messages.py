@@ -12,30 +12,9 @@ from typing import Any, NamedTuple
 
 from gradquorum.core.rounds.dedup import Marks
 from gradquorum.core.rounds.membership import Worker
-from gradquorum.core.rounds.waiters import Deadline
+from gradquorum.core.rounds.records import Terms
+from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt
-from gradquorum.targets.interface import Terms
-
-__all__ = [
-    "Detached",
-    "Entry",
-    "Failure",
-    "Judged",
-    "Key",
-    "Offer",
-    "OfferedPart",
-    "Opened",
-    "Part",
-    "Plan",
-    "Prepared",
-    "Recorded",
-    "Resumed",
-    "Rows",
-    "Standing",
-    "TakeKey",
-    "Told",
-    "Void",
-]
 
 Key = tuple[bytes, int]
 """The session of who put it there, and a number that the session uses once."""

@@ -8,8 +8,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-__all__ = ["dense_shard", "join", "own"]
-
 _INT64 = np.dtype(np.int64)
 
 
