@@ -51,7 +51,7 @@ class Pipeline:
         self._accumulator = submitting(accumulator, self._target)
         weakref.finalize(self, self._target.end).atexit = False
 
-    def submit_apply(self, *gradient: Any, **terms: Any) -> Future[ApplyReceipt]:
+    def submit_apply(self, *gradient: Any, **options: Any) -> Future[ApplyReceipt]:
         """Offer a gradient and return a `concurrent.futures.Future` for its receipt.
 
         Arguments are those of the accumulator's `apply_grad` or the group's `apply`. Errors that these raise at once
@@ -66,7 +66,7 @@ class Pipeline:
         self._handle._check_open()
         accumulator = self._accumulator
         apply = accumulator.apply if hasattr(accumulator, "apply") else accumulator.apply_grad
-        receipt: Future[ApplyReceipt] = apply(*gradient, **terms)
+        receipt: Future[ApplyReceipt] = apply(*gradient, **options)
         return receipt
 
     def close(self) -> None:

@@ -37,7 +37,7 @@ from gradquorum.core.inputs.arrays import MAX_INT64, as_integer, in_native_order
 from gradquorum.core.inputs.specs import REDUCTIONS, EngineName, Options, RoundSpec
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.arrivals import ArrivalReport
-from gradquorum.core.rounds.records import Merged, Terms
+from gradquorum.core.rounds.records import ApplyOptions, Merged
 from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 from gradquorum.targets.factory import open_shared, open_target
@@ -91,8 +91,8 @@ class AbstractAccumulator(ABC, Generic[R]):
         *,
         warn_stale: bool = True,
     ) -> ApplyReceipt:
-        terms = self._check_terms(local_step, worker, sequence, weight, copy, timeout)
-        receipt = self._target.apply(gradients, terms)
+        options = self._check_options(local_step, worker, sequence, weight, copy, timeout)
+        receipt = self._target.apply(gradients, options)
         if receipt.status is ApplyStatus.STALE and local_step == 0 and warn_stale:
             self._warn_stale(receipt)
         return receipt
@@ -113,17 +113,17 @@ class AbstractAccumulator(ABC, Generic[R]):
         if local_step is not None and (type(local_step) is not int or not -MAX_INT64 <= local_step <= MAX_INT64):
             return None
         try:
-            terms = self._check_terms(local_step, worker, sequence, weight, copy, timeout)
-            receipt = self._target.apply_plain(indices, values, terms)
+            options = self._check_options(local_step, worker, sequence, weight, copy, timeout)
+            receipt = self._target.apply_plain(indices, values, options)
         except InvalidArgumentError:
             return None  # the gradient is looked at before its terms
         if local_step == 0 and warn_stale and receipt is not None and receipt.status is ApplyStatus.STALE:
             self._warn_stale(receipt)
         return receipt
 
-    def _check_terms(
+    def _check_options(
         self, local_step: int | None, worker: Any, sequence: Any, weight: Any, copy: bool, timeout: Any
-    ) -> Terms:
+    ) -> ApplyOptions:
         if worker is not None:
             worker = check_worker(worker)
         elif self._needs_worker:
@@ -136,7 +136,7 @@ class AbstractAccumulator(ABC, Generic[R]):
             timeout = check_timeout(timeout)
         if copy is not True:
             copy = check_flag("copy", copy)
-        return Terms(local_step, worker, sequence, weight, not copy, timeout)
+        return ApplyOptions(local_step, worker, sequence, weight, not copy, timeout)
 
     def _warn_stale(
         self,

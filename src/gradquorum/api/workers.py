@@ -92,9 +92,9 @@ class AbstractWorker:
     def _offer(self, gradients: CheckedGradient, weight: float, copy: bool, timeout: float | None) -> ApplyReceipt:
         """Apply with the next number."""
         self._check_live()
-        terms = self._name, self._sequence, weight, copy, timeout
+        options = self._name, self._sequence, weight, copy, timeout
         try:
-            return self._accumulator._apply(gradients, self._step, *terms, warn_stale=False)
+            return self._accumulator._apply(gradients, self._step, *options, warn_stale=False)
         except InvalidArgumentError:
             if self._accumulator.last_sequence(self._name) <= self._sequence + WINDOW:
                 raise

@@ -83,11 +83,11 @@ def serve(
     import resource  # not on Windows
 
     from gradquorum.api.server import Server
-    from gradquorum.core.system.threads import Gate
+    from gradquorum.core.system.threads import SignalSafeEvent
 
     _fill_standard_streams()
     logging.basicConfig(format="%(asctime)s %(levelname)s: %(message)s")
-    stopped = Gate()
+    stopped = SignalSafeEvent()
     for number in _ENDING:
         if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # as nohup has it
             signal.signal(number, lambda *_: stopped.set())

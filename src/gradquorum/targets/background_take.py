@@ -80,7 +80,7 @@ class BackgroundTake(Generic[T]):
             self.withdraw(ticket)  # else those behind it might wait for ever
             return
         if self._wait.is_due():
-            log_waiting(self._host.round.figures, ticket.num_required, self._wait)
+            log_waiting(self._host.round.wait_stats, ticket.num_required, self._wait)
         self._watch(deadline)
 
     def __call__(self) -> None:

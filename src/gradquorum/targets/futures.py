@@ -146,22 +146,22 @@ def _resolve(arrived: Any, result: Any, error: BaseException | None) -> None:
 def log_waiting(look: Callable[[], Any], num_required: int, wait: LongWait) -> None:
     """Say how long a take has waited, and for what.
 
-    `look` returns what `Figures` has. Nothing that fails in it, or in a log handler of the user's, ends the take.
+    `look` returns what `WaitStats` has. Nothing that fails in it, or in a log handler of the user's, ends the take.
     """
     with contextlib.suppress(Exception):
-        figures = look()
+        wait_stats = look()
         _logger.warning(
             "a take has waited %.0f s: have %d, need %d at step %d; %d dropped as stale since the round began",
             wait.seconds,
-            figures.have,
+            wait_stats.have,
             num_required,
-            figures.step,
-            figures.num_stale,
+            wait_stats.step,
+            wait_stats.num_stale,
         )
 
 
-def settle(round_: Round) -> None:
+def reclaim_abandoned(round_: Round) -> None:
     """Take back the rounds of abandoned tickets, and say how many gradients were lost, as the round had closed."""
-    orphaned = round_.settle()
+    orphaned = round_.reclaim_abandoned()
     if orphaned:
         _logger.warning("%d gradients were discarded: their take was cut off after the accumulator closed", orphaned)

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.arrivals import ArrivalReport
-from gradquorum.core.rounds.records import Merged, Terms
+from gradquorum.core.rounds.records import ApplyOptions, Merged
 from gradquorum.core.values.receipts import ApplyReceipt
 
 T = TypeVar("T")
@@ -35,10 +35,10 @@ class AbstractTarget(ABC):
     """Workers that were live when this handle was opened: somebody else's, as of a chief that was killed."""
 
     @abstractmethod
-    def apply(self, gradients: CheckedGradient, terms: Terms) -> ApplyReceipt:
+    def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
         """Offer a gradient: checked, one part for each member."""
 
-    def apply_plain(self, indices: Any, values: Any, terms: Terms) -> ApplyReceipt | None:
+    def apply_plain(self, indices: Any, values: Any, options: ApplyOptions) -> ApplyReceipt | None:
         """Check a sparse gradient and offer it in one go; None, and nothing has happened, if that takes a closer look.
 
         A shortcut that a target may have: `apply` with a checked gradient does the same.

@@ -17,14 +17,14 @@ from gradquorum.core.host.host import RoundHost
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.arrivals import ArrivalReport, arrival_report
-from gradquorum.core.rounds.records import Merged, Terms
+from gradquorum.core.rounds.records import ApplyOptions, Merged
 from gradquorum.core.rounds.round import Round
 from gradquorum.core.rounds.waiters import Handle, Ticket
 from gradquorum.core.system.background import background
 from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.background_take import BackgroundTake, Withdrawn
-from gradquorum.targets.futures import LongWait, TakeFuture, log_waiting, outcome_of, settle, try_to_resolve
+from gradquorum.targets.futures import LongWait, TakeFuture, log_waiting, outcome_of, reclaim_abandoned, try_to_resolve
 from gradquorum.targets.interface import AbstractTarget
 
 T = TypeVar("T")
@@ -116,9 +116,9 @@ class LocalTarget(AbstractTarget):
     def _round(self) -> Round:
         return self._checked_host().round
 
-    def hold_little(self, growth: float) -> None:
-        """Let memory count more than time: see `RoundHost.hold_little`. To be called before any apply."""
-        self._host.hold_little(growth)
+    def low_memory(self, growth: float) -> None:
+        """Let memory count more than time: see `RoundHost.low_memory`. To be called before any apply."""
+        self._host.low_memory(growth)
 
     def make_room(self) -> None:
         """Merge what is held now if that frees much memory."""
@@ -126,13 +126,13 @@ class LocalTarget(AbstractTarget):
 
     # Applies
 
-    def apply(self, gradients: CheckedGradient, terms: Terms) -> ApplyReceipt:
-        return self._checked_host().apply(self._handle, gradients, terms)
+    def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
+        return self._checked_host().apply(self._handle, gradients, options)
 
-    def apply_plain(self, indices: Any, values: Any, terms: Terms) -> ApplyReceipt | None:
+    def apply_plain(self, indices: Any, values: Any, options: ApplyOptions) -> ApplyReceipt | None:
         if self._made_at_fork != _num_forks:
             return None  # `apply` says why not
-        return self._host.apply_plain(self._handle, indices, values, terms)
+        return self._host.apply_plain(self._handle, indices, values, options)
 
     # Takes. From the moment a ticket exists until its result is returned, an exception leads to
     # `abandoned.append`: one C call, so that no second signal can come between, after which the round keeps
@@ -155,7 +155,7 @@ class LocalTarget(AbstractTarget):
             return result
         except BaseException:
             round_.abandoned.append(ticket)
-            settle(round_)
+            reclaim_abandoned(round_)
             raise
 
     def submit_take(
@@ -173,7 +173,7 @@ class LocalTarget(AbstractTarget):
                 future.set_result(result)  # type: ignore[arg-type]
                 return
             round_.abandoned.append(ticket)
-            settle(round_)
+            reclaim_abandoned(round_)
             if type(error) is Withdrawn:
                 future.end()
             elif error is not None:
@@ -194,7 +194,7 @@ class LocalTarget(AbstractTarget):
             future.is_handed_out = False
             round_.abandoned.append(ticket)
             job.stop()
-            settle(round_)
+            reclaim_abandoned(round_)
             raise
 
     async def take_async(
@@ -211,7 +211,7 @@ class LocalTarget(AbstractTarget):
         def finish(ticket: Ticket, result: T | None, error: BaseException | None) -> None:
             if not try_to_resolve(loop, merged, result, error):
                 abandon(ticket)
-                settle(round_)
+                reclaim_abandoned(round_)
 
         job = BackgroundTake(self._host, build, finish, is_orphan=loop.is_closed)
         ticket = Ticket(
@@ -229,7 +229,7 @@ class LocalTarget(AbstractTarget):
             if not self._is_foreign:  # else the take is the parent's, as for futures
                 abandon(ticket)
                 job.stop()
-                settle(round_)
+                reclaim_abandoned(round_)
             raise
 
     # All the rest is the round's own
@@ -322,7 +322,7 @@ def _wait(round_: Round, ticket: Ticket, deadline: Deadline) -> None:
         if deadline.passed:
             round_.expire(ticket)  # decides it, if nobody has
         elif wait.is_due():
-            log_waiting(round_.figures, ticket.num_required, wait)
+            log_waiting(round_.wait_stats, ticket.num_required, wait)
 
 
 def _reclaim(host: RoundHost) -> None:
@@ -334,7 +334,7 @@ def _reclaim(host: RoundHost) -> None:
         if ticket is not None and job.is_orphan():
             host.round.abandoned.append(ticket)
             job.stop()
-            settle(host.round)
+            reclaim_abandoned(host.round)
 
 
 def _too_late() -> bool:

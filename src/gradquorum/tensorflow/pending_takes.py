@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from gradquorum.core.errors import CancelledError
 from gradquorum.core.system.clock import monotonic
-from gradquorum.core.system.threads import Daemon, Gate
+from gradquorum.core.system.threads import Daemon, SignalSafeEvent
 from gradquorum.tensorflow.run_finalizers import lifeline
 
 _logger = logging.getLogger("gradquorum")
@@ -55,9 +55,9 @@ class _Take:
         self.has_ended = False
         """The round has come, or an error. Set before it is announced."""
         self.is_marked = is_marked
-        self.cut = Gate()
+        self.cut = SignalSafeEvent()
         """Open once its run has ended."""
-        self.settled = Gate()
+        self.settled = SignalSafeEvent()
         """Open once it is known what became of it, or somebody has waited long enough for that."""
         self.is_done = False
         """All that there was to announce has been announced."""

@@ -14,7 +14,7 @@ from gradquorum.core.inputs.arguments import check_count
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.values.gradients import GroupGradient
 from gradquorum.targets.local import LocalTarget
-from gradquorum.torch.arguments import check_forms, check_max_norm, check_parameters, form_of
+from gradquorum.torch.arguments import check_max_norm, check_parameters, check_row_shapes, form_of
 from gradquorum.torch.clipping import scale_down
 from gradquorum.torch.gradients import as_sparse_tensor, as_tensor, like_parameter
 from gradquorum.torch.handed_out import HandedOut
@@ -114,7 +114,7 @@ class MicroBatchAccumulator:
         self._group = AccumulatorGroup(members, name="micro_batches", target="local", on_nonfinite=on_nonfinite)
         assert isinstance(self._group._target, LocalTarget)
         self._target = self._group._target
-        self._target.hold_little(GROWTH)
+        self._target.low_memory(GROWTH)
         self._is_mean = reduction_type == "MEAN"
         self._layouts: dict[int, str] = {}
         self._num_skipped = self._skipped_in_a_row = 0
@@ -165,7 +165,7 @@ class MicroBatchAccumulator:
             ResourceExhaustedError: there is no memory. If the merge failed, the micro-batch has been moved in, and
                 `flush()` tries again; otherwise nothing has changed.
         """
-        check_forms(self._parameters, self._forms)
+        check_row_shapes(self._parameters, self._forms)
         gradients, layouts = self._collect()
         receipt = self._group.apply(gradients, local_step=None, weight=weight)
         for parameter in self._parameters:
@@ -193,7 +193,7 @@ class MicroBatchAccumulator:
         """
         if self._taken is None and not self._group.num_undelivered and not self._group.num_accumulated():
             return False
-        check_forms(self._parameters, self._forms)
+        check_row_shapes(self._parameters, self._forms)
         grads = [(i, parameter.grad) for i, parameter in enumerate(self._parameters)]
         if any(grad is not None and not self._handed_out.is_zeroed(i, grad) for i, grad in grads):
             raise InvalidArgumentError(

@@ -19,12 +19,12 @@ def sent(monkeypatch):
     """The ids of every gradient, as they were written for the server."""
     ids = []
 
-    def send(self, parts, num_bytes, write_to, terms):
+    def send(self, parts, num_bytes, write_to, options):
         memory = np.zeros(num_bytes, np.uint8)
         write_to(memory)
         arrays = arrays_of(memory, [gq.SparseSpec("float32", (None, DIM))] * len(parts), parts)
         ids.extend(array for array in arrays if array.dtype == np.int64)
-        return original(self, parts, num_bytes, write_to, terms)
+        return original(self, parts, num_bytes, write_to, options)
 
     original = Sender._send
     monkeypatch.setattr(Sender, "_send", send)

@@ -9,7 +9,7 @@ import pytest
 
 import gradquorum as gq
 from benchmarks.bench_process import be_idle_clients
-from gradquorum.core.rounds.records import Terms
+from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.targets.process.client import session as client
 from gradquorum.targets.process.client.apply import Sender
 from gradquorum.targets.process.protocol import channel
@@ -261,11 +261,11 @@ def test_gradient_that_is_written_to_memory_just_needed_elsewhere_is_written_onc
         acc.take_grad(1)
     offered, offer = [], Sender._offer
 
-    def offer_too_late(sender, connection, terms, parts, block, inline):
+    def offer_too_late(sender, connection, options, parts, block, inline):
         if not offered:
             server._service.recall()
         offered.append(block)
-        return offer(sender, connection, terms, parts, block, inline)
+        return offer(sender, connection, options, parts, block, inline)
 
     monkeypatch.setattr(Sender, "_offer", offer_too_late)
     accept(acc, np.arange(size), rows)
@@ -336,7 +336,7 @@ def test_apply_is_not_refused_because_another_one_is_cut_off_while_it_looks_for_
         take = run_thread(acc.take_grad, 2)
         wait_until(lambda: service.rounds.all()[0].round._queue, "a waiting take")
         other = client.client_of(server.address).check_out()
-        acc._target._sender.block(other, rows.nbytes, Terms(None))
+        acc._target._sender.block(other, rows.nbytes, ApplyOptions(None))
         held = service.held_bytes
 
         def look_late(self, room):
@@ -404,7 +404,7 @@ def test_blocked_apply_waits_until_a_take_makes_room(server, run_thread):
 
 @pytest.mark.parametrize("size", [100, 20_000], ids=["inline", "lent"])
 def test_apply_that_waits_for_its_server_and_then_for_its_round_has_one_timeout(monkeypatch, size):
-    def wait_until_it_is_late(self, link, hosted, handle, num_bytes, deadline, terms):
+    def wait_until_it_is_late(self, link, hosted, handle, num_bytes, deadline, options):
         deadline.at = 0.0
 
     rows = np.ones((20_000, 4), np.float32)

@@ -11,7 +11,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.core.inputs.specs import Options, RoundSpec
-from gradquorum.core.rounds.records import Terms
+from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 from gradquorum.targets.ray.client import apply as sending
 from gradquorum.targets.ray.client import session as ray_client
@@ -128,7 +128,7 @@ def lost(worker, *sequences):
     losses = Losses()
     for sequence in sequences:
         receipt = ApplyReceipt(ApplyStatus.ACCEPTED, 0, 0, 1)
-        losses.note(Terms(0, worker, sequence), Judged(receipt, 0, 0, None), 7, 1)
+        losses.note(ApplyOptions(0, worker, sequence), Judged(receipt, 0, 0, None), 7, 1)
     losses.void(1, Resumed(2, "it died", {}, None, is_durable=False))
     return losses
 
@@ -140,19 +140,19 @@ class Sender:
         self.losses = losses
         self.offered = []
 
-    def prepare(self, gradients, terms, *, keep):
-        return Prepared(0, (), terms, {})
+    def prepare(self, gradients, options, *, keep):
+        return Prepared(0, (), options, {})
 
     def renewed(self, prepared):
         return prepared
 
     def send(self, seen, prepared, held):
-        self.offered.append([one.terms.sequence for one in prepared])
+        self.offered.append([one.options.sequence for one in prepared])
         raise RuntimeError("no coordinator")
 
-    def insist(self, prepared, thread):
-        self.losses.report("it died", prepared.terms.worker)
-        self.offered.append(prepared.terms.sequence)
+    def call_with_retry(self, prepared, thread):
+        self.losses.report("it died", prepared.options.worker)
+        self.offered.append(prepared.options.sequence)
         return ApplyReceipt(ApplyStatus.ACCEPTED, 0, 0, 1)
 
 
@@ -161,12 +161,12 @@ def test_pipeline_offers_nothing_newer_before_its_worker_has_heard_what_is_lost(
     sender = Sender(losses)
     client = SimpleNamespace(incarnation=2, losses=losses, join=lambda worker: None)
     pipeline = SubmittingTarget(sender, client, 4)
-    first = pipeline.apply((), Terms(0, "a", 5))
+    first = pipeline.apply((), ApplyOptions(0, "a", 5))
     with pytest.raises(gq.UnavailableError) as caught:
         first.result(30)
     assert caught.value.resend == (("a", 3), ("a", 4))
     assert sender.offered == []
-    assert pipeline.apply((), Terms(0, "a", 3)).result(30).status is ApplyStatus.ACCEPTED
+    assert pipeline.apply((), ApplyOptions(0, "a", 3)).result(30).status is ApplyStatus.ACCEPTED
     pipeline.close()
     assert sender.offered == [[3], 3]
 
@@ -175,8 +175,8 @@ def test_ctrl_c_at_any_moment_of_a_submit_leaves_the_pipeline_usable():
     client = SimpleNamespace(incarnation=2, losses=Losses(), join=lambda worker: None)
     pipeline = SubmittingTarget(Sender(client.losses), client, 1)
     entry = 0
-    while cut_off(lambda: pipeline.apply((), Terms(0)), entry):
-        assert Call(pipeline.apply, (), Terms(0)).result().result(TIMEOUT)
+    while cut_off(lambda: pipeline.apply((), ApplyOptions(0)), entry):
+        assert Call(pipeline.apply, (), ApplyOptions(0)).result().result(TIMEOUT)
         entry += 1
     assert entry > 5
     pipeline.close()
@@ -248,12 +248,12 @@ def test_gradient_without_a_name_is_offered_again_if_its_rows_had_not_arrived(mo
         wait=wait, token=TOKEN, incarnation=1, reason="it died", losses=Losses(), check=lambda: None,
         resume=lambda seen, error: None, new_number=lambda: 1,
     )  # fmt: skip
-    prepared = Prepared(0, (), Terms(None), {0: {}})
+    prepared = Prepared(0, (), ApplyOptions(None), {0: {}})
     if is_held:
         with pytest.raises(gq.UnavailableError, match="whether the gradient counted is not known"):
-            sender.insist(prepared, 7)
+            sender.call_with_retry(prepared, 7)
     else:
-        assert sender.insist(prepared, 7)
+        assert sender.call_with_retry(prepared, 7)
 
 
 @pytest.mark.parametrize(("what", "is_asked_again"), [("publish", True), ("discard", False), ("load_state", False)])

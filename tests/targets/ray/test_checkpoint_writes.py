@@ -12,7 +12,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.core.inputs.specs import Options, RoundSpec
-from gradquorum.core.rounds.records import Terms
+from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.values.receipts import ApplyStatus
 from gradquorum.targets.ray.client import take as taking
 from gradquorum.targets.ray.client.take import Taker
@@ -23,7 +23,7 @@ from gradquorum.targets.ray.coordinator import recovery as incarnations
 from gradquorum.targets.ray.coordinator.actor import Coordinator
 from gradquorum.targets.ray.options import Target
 from gradquorum.targets.ray.protocol.codec import pack_offers, pack_rows, unpack_judged
-from gradquorum.targets.ray.protocol.messages import Detached, Failure, Part, Prepared, Told, Void
+from gradquorum.targets.ray.protocol.messages import Detached, Failure, Part, PartMetadata, Prepared, Void
 from gradquorum.targets.ray.shard import Shard
 from tests.support import TIMEOUT
 
@@ -128,7 +128,7 @@ class Cluster:
             new_number=lambda: next(self._numbers),
             get=get,
             resume=resume,
-            insist=lambda call: get(call(client.incarnation)),
+            call_with_retry=lambda call: get(call(client.incarnation)),
         )
         return Taker(client, self.number, self.spec)
 
@@ -139,8 +139,8 @@ class Cluster:
         while self.life.reason == before:
             await asyncio.sleep(0.001)
 
-    async def insist(self, method, *arguments):
-        """Make a call until it is answered in the incarnation in which it was made, as `Client.insist` does."""
+    async def call_with_retry(self, method, *arguments):
+        """Make a call until it is answered in the incarnation in which it was made, as a client does."""
         while True:
             await self.life.ready()
             answer = await getattr(self.actor, method)(TOKEN, self.life.incarnation, *arguments)
@@ -148,15 +148,15 @@ class Cluster:
                 return answer
 
     async def ask(self, *arguments):
-        return await self.insist("ask", self.number, *arguments)
+        return await self.call_with_retry("ask", self.number, *arguments)
 
     async def offer(self, gradients, worker=None, sequence=None):
         """Offer gradients of ones by their ids, in one call, and return the answers."""
         prepared = []
         for ids in gradients:
-            told = (Told((0,), 16 * len(ids), True, None, (1,)),)
+            told = (PartMetadata((0,), 16 * len(ids), True, None, (1,)),)
             part = Part(len(ids), (1,), (np.array(ids), np.ones(len(ids))))
-            prepared.append(Prepared(next(self._numbers), told, Terms(None, worker, sequence), {0: {0: part}}))
+            prepared.append(Prepared(next(self._numbers), told, ApplyOptions(None, worker, sequence), {0: {0: part}}))
         seen, rows = self.life.incarnation, [(one.number, one.parts[0]) for one in prepared]
         held = await self.shard.put.remote(seen, TOKEN, *pack_rows(rows))
         answer = await self.actor.offer(TOKEN, seen, self.number, pack_offers(prepared), held)
@@ -258,7 +258,7 @@ def test_round_that_is_delivered_while_others_are_saved_is_not_lost_if_a_shard_d
     async def test(cluster):
         await cluster.apply(1)
         take, calls = next(cluster._numbers), []
-        assert type(await cluster.insist("take", cluster.number, take, 1, None, False)) is Detached
+        assert type(await cluster.call_with_retry("take", cluster.number, take, 1, None, False)) is Detached
 
         async def queue_others():
             calls.append(asyncio.ensure_future(cluster.apply(3, worker="a", sequence=0)))
@@ -354,7 +354,7 @@ def test_take_that_is_put_in_the_queue_again_as_the_answer_was_lost_is_there_onc
     async def test(cluster):
         take = next(cluster._numbers)
         for _ in range(2):
-            await cluster.insist("enqueue", cluster.number, take, 1, None, False)
+            await cluster.call_with_retry("enqueue", cluster.number, take, 1, None, False)
         for _ in range(2):
             await cluster.apply(1)
         assert type(await cluster.actor.await_take(TOKEN, take)) is Detached
@@ -366,10 +366,10 @@ def test_take_that_is_put_in_the_queue_again_as_the_answer_was_lost_is_there_onc
 def test_take_can_be_cancelled_after_a_shard_has_died_before_it_is_in_the_new_queue(run):
     async def test(cluster):
         take = next(cluster._numbers)
-        await cluster.insist("enqueue", cluster.number, take, 1, None, False)
+        await cluster.call_with_retry("enqueue", cluster.number, take, 1, None, False)
         await cluster.strike()
         assert await cluster.actor.withdraw(TOKEN, take)
-        assert await cluster.insist("take", cluster.number, take, 1, None, False) is None
+        assert await cluster.call_with_retry("take", cluster.number, take, 1, None, False) is None
         await cluster.apply(1)
         assert await cluster.ask("num_accumulated") == 1
 
@@ -380,7 +380,7 @@ def test_take_that_was_delivered_before_a_shard_died_cannot_be_cancelled(run):
     async def test(cluster):
         take = next(cluster._numbers)
         await cluster.apply(1)
-        await cluster.insist("take", cluster.number, take, 1, None, False)
+        await cluster.call_with_retry("take", cluster.number, take, 1, None, False)
         assert await cluster.actor.deliver(TOKEN, take, True) is None
         assert not await cluster.actor.withdraw(TOKEN, take)
         await cluster.strike()
@@ -471,7 +471,7 @@ def test_round_is_not_given_back_if_its_coroutine_returns_it_while_another_threa
     async def test(cluster):
         taker, take = cluster.taker(), next(cluster._numbers)
         await cluster.apply(1)
-        detached = await cluster.insist("take", cluster.number, take, 1, None, False)
+        detached = await cluster.call_with_retry("take", cluster.number, take, 1, None, False)
         assert await cluster.actor.deliver(TOKEN, take, False) is None
 
         def has_just_returned():

@@ -7,29 +7,38 @@ from msgspec.structs import astuple
 
 import gradquorum as gq
 from gradquorum.core.rounds.dedup import NO_MARKS, Marks
-from gradquorum.core.rounds.records import Terms
+from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 from gradquorum.targets.ray.protocol import codec as wire
-from gradquorum.targets.ray.protocol.messages import Entry, Failure, Judged, OfferedContent, Plan, Prepared, Told, Void
+from gradquorum.targets.ray.protocol.messages import (
+    Entry,
+    Failure,
+    Judged,
+    OfferedContent,
+    PartMetadata,
+    Plan,
+    Prepared,
+    Void,
+)
 
 LAST = 2**63 - 1
 
 
 @pytest.mark.parametrize("worker", [0, -5, 10**30, "7", "", "\udc80 \N{SNOWMAN}"], ids=ascii)
 def test_offer_keeps_its_worker_and_terms(worker):
-    terms = Terms(-LAST - 1, worker, LAST, 1e-320, True, 0.25)
-    told = Told((0, 2), 96, False, None, (4, 0)), Told((), 0, True, "\udcff: too wide", None)
-    (offer,) = wire.unpack_offers(b"me", wire.pack_offers([Prepared(3, told, terms, {0: {}, 2: {}})]))
-    assert (offer.key, offer.shards, astuple(offer.terms)) == ((b"me", 3), (0, 2), astuple(terms))
+    options = ApplyOptions(-LAST - 1, worker, LAST, 1e-320, True, 0.25)
+    told = PartMetadata((0, 2), 96, False, None, (4, 0)), PartMetadata((), 0, True, "\udcff: too wide", None)
+    (offer,) = wire.unpack_offers(b"me", wire.pack_offers([Prepared(3, told, options, {0: {}, 2: {}})]))
+    assert (offer.key, offer.shards, astuple(offer.options)) == ((b"me", 3), (0, 2), astuple(options))
     assert offer.parts[0].content == OfferedContent((b"me", 3), (0, 2), 96, False, (4, 0), ((worker, LAST),))
     assert [(part.late_error, part.row_shape) for part in offer.parts] == [(None, (4, 0)), ("\udcff: too wide", None)]
 
 
-@pytest.mark.parametrize("terms", [Terms(None), Terms(0, "without a sequence")])
-def test_offer_without_a_sequence_names_nothing_to_send_again(terms):
-    prepared = Prepared(0, (Told((0,), 8, True, None, ()),), terms, {0: {}})
+@pytest.mark.parametrize("options", [ApplyOptions(None), ApplyOptions(0, "without a sequence")])
+def test_offer_without_a_sequence_names_nothing_to_send_again(options):
+    prepared = Prepared(0, (PartMetadata((0,), 8, True, None, ()),), options, {0: {}})
     (offer,) = wire.unpack_offers(b"me", wire.pack_offers([prepared]))
-    assert (astuple(offer.terms), offer.parts[0].content.offered) == (astuple(terms), ())
+    assert (astuple(offer.options), offer.parts[0].content.offered) == (astuple(options), ())
 
 
 @pytest.mark.parametrize("status", ApplyStatus)

@@ -13,7 +13,7 @@ from benchmarks.simulate_ray import Costs, Load, bounds, check, fit, on_one_mach
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.partition import parts_of
 from gradquorum.core.rounds.dedup import NO_MARKS
-from gradquorum.core.rounds.records import Contribution, Terms
+from gradquorum.core.rounds.records import ApplyOptions, Contribution
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 from gradquorum.targets.ray.client.in_flight import Losses
 from gradquorum.targets.ray.client.pipeline import SubmittingTarget
@@ -82,7 +82,7 @@ def resumed(settled=None, **marks):
 
 
 def note(losses, worker, sequence, answer, incarnation=1, thread=7):
-    losses.note(Terms(0, worker, sequence), answer, thread, incarnation)
+    losses.note(ApplyOptions(0, worker, sequence), answer, thread, incarnation)
 
 
 def lost(losses, worker):
@@ -119,7 +119,7 @@ def test_losses_are_what_was_accepted_and_not_delivered_each_named_once():
 def test_losses_without_a_sequence_are_counted_until_their_round_was_delivered():
     losses = Losses()
     for serial, settled in ((0, 0), (0, 0), (1, 1), (2, 1)):
-        losses.note(Terms(0), judged(serial=serial, settled=settled), 7, 1)
+        losses.note(ApplyOptions(0), judged(serial=serial, settled=settled), 7, 1)
     losses.void(1, resumed(settled=2))
     with pytest.raises(gq.UnavailableError) as caught:
         losses.report("it died", None)
@@ -131,8 +131,8 @@ def test_receipt_that_comes_after_the_end_of_its_incarnation_is_lost_unless_deli
     losses.void(1, resumed(settled=3, a=marks_of(0)))
     for sequence in (0, 1):
         note(losses, "a", sequence, judged())
-    losses.note(Terms(0), judged(serial=2), 7, 1)
-    losses.note(Terms(0), judged(serial=3), 7, 1)
+    losses.note(ApplyOptions(0), judged(serial=2), 7, 1)
+    losses.note(ApplyOptions(0), judged(serial=3), 7, 1)
     note(losses, "a", 2, judged(), incarnation=2)
     with pytest.raises(gq.UnavailableError) as caught:
         losses.report("it died", "a")
@@ -281,14 +281,14 @@ def test_costs_are_found_again_in_rates_that_follow_from_them():
 def test_pipeline_goes_on_when_a_callback_exits_its_thread():
     gate = threading.Event()
     sender = SimpleNamespace(
-        prepare=lambda _, terms, keep: SimpleNamespace(terms=terms),
+        prepare=lambda _, options, keep: SimpleNamespace(options=options),
         send=lambda _, prepared, held: prepared,
         receipt=lambda *_: ApplyReceipt(ApplyStatus.ACCEPTED, 0, 0, 1),
     )
     losses = SimpleNamespace(owes=lambda _: False)
     client = SimpleNamespace(incarnation=0, losses=losses, get=lambda call: gate.wait(TIMEOUT) and call)
     target = SubmittingTarget(sender, client, 8)
-    first, second = target.apply((), Terms(None)), target.apply((), Terms(None))
+    first, second = target.apply((), ApplyOptions(None)), target.apply((), ApplyOptions(None))
     first.add_done_callback(lambda _: sys.exit())
     gate.set()
     assert second.result(TIMEOUT)

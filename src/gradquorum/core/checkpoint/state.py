@@ -32,7 +32,7 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.specs import MAX_BYTES, RoundSpec, SparseSpec
 from gradquorum.core.rounds.dedup import Marks, check_marks
 from gradquorum.core.rounds.membership import Worker
-from gradquorum.core.rounds.records import Batch, Contribution, Forms, Snapshot, conflict, merged_forms
+from gradquorum.core.rounds.records import Batch, Contribution, RowShapes, Snapshot, conflict, merged_row_shapes
 
 _HEADER = "header"
 
@@ -46,7 +46,7 @@ def encode(snapshot: Snapshot, spec: RoundSpec, reducers: Sequence[Any]) -> dict
     """
 
     def headers(log: Sequence[Contribution]) -> list[ContributionHeader]:
-        return [ContributionHeader(c.forms, c.num_gradients, c.worker, c.sequence, c.lag) for c in log]
+        return [ContributionHeader(c.row_shapes, c.num_gradients, c.worker, c.sequence, c.lag) for c in log]
 
     header = Header(
         spec=spec.describe(),
@@ -92,7 +92,7 @@ def decode(state: Mapping[str, Any], spec: RoundSpec, reducers: Sequence[Any]) -
         raise InvalidArgumentError(f"state: expected no arrays beside its gradients', got {next(iter(by_block))!r}")
     log, deferred = logs["log"], tuple(logs["deferred"])
     check_deferred(deferred, spec)
-    _forms(deferred, spec)
+    _row_shapes(deferred, spec)
     accepted = by_name("accepted", header.accepted)
     check_accepted(accepted, log, spec)
     return Snapshot(
@@ -101,7 +101,7 @@ def decode(state: Mapping[str, Any], spec: RoundSpec, reducers: Sequence[Any]) -
         header.num_stale,
         log,
         num_gradients_of(log),
-        _forms(log, spec),
+        _row_shapes(log, spec),
         accepted,
         deferred,
         [
@@ -192,17 +192,17 @@ def _batch(step: int, workers: tuple[Worker, ...], log: list[Contribution], spec
         raise InvalidArgumentError("state: expected gradients in an undelivered round")
     check_workers(workers, log, spec)
     num_bytes = sum(contribution.num_bytes for contribution in log)
-    return Batch(log, _forms(log, spec), num_gradients_of(log), num_bytes, step, 0, workers)
+    return Batch(log, _row_shapes(log, spec), num_gradients_of(log), num_bytes, step, 0, workers)
 
 
-def _forms(log: Sequence[Contribution], spec: RoundSpec) -> Forms:
+def _row_shapes(log: Sequence[Contribution], spec: RoundSpec) -> RowShapes:
     """Return the row shapes of a log, which agree with each other and with what was declared."""
-    forms: Forms = (None,) * len(spec.members)
+    row_shapes: RowShapes = (None,) * len(spec.members)
     for contribution in log:
-        if conflict(forms, contribution.forms) is not None:
+        if conflict(row_shapes, contribution.row_shapes) is not None:
             raise InvalidArgumentError("state: expected gradients of one row shape")
-        forms = merged_forms(forms, contribution.forms)
-    for form, member in zip(forms, spec.members.values(), strict=True):
+        row_shapes = merged_row_shapes(row_shapes, contribution.row_shapes)
+    for form, member in zip(row_shapes, spec.members.values(), strict=True):
         if form is None or not member.shape:
             continue
         declared = member._row_shape
@@ -210,4 +210,4 @@ def _forms(log: Sequence[Contribution], spec: RoundSpec) -> Forms:
         fits = num_more == 0 or (num_more > 0 and isinstance(member, SparseSpec))
         if not fits or any(want not in (None, size) for want, size in zip(declared, form, strict=False)):
             raise InvalidArgumentError(f"state: expected rows of the declared shape {declared}, got {form}")
-    return forms
+    return row_shapes

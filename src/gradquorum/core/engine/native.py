@@ -87,10 +87,10 @@ class _SparseReducer(_NativeReducer, AbstractSparseReducer):
         block: Block = self._native.block(indices, readable, weight, lend, check_finite)
         return block
 
-    def _plain_block_of_bits(self, indices: Any, values: Any, *terms: Any) -> PlainBlock | None:
+    def _plain_block_of_bits(self, indices: Any, values: Any, *options: Any) -> PlainBlock | None:
         if type(values) is not ndarray or values.dtype != self._dtype:
             return None
-        block: PlainBlock | None = self._native.plain_block(indices, values.view(np.uint16), *terms)
+        block: PlainBlock | None = self._native.plain_block(indices, values.view(np.uint16), *options)
         return block
 
     # The core's own functions, without a method around them: here every call counts.

@@ -29,7 +29,7 @@ def trim_large() -> None:
 class Compactor:
     """Merges what a round's log holds into one contribution, while others append to it.
 
-    Any thread may call; nothing changes after `__init__`, but by `hold_little`.
+    Any thread may call; nothing changes after `__init__`, but by `low_memory`.
     """
 
     def __init__(self, spec: RoundSpec, reducers: Sequence[Any], *, merges_late: bool = False) -> None:
@@ -45,15 +45,15 @@ class Compactor:
         self.is_on = spec.options.compacts
         self.from_bytes = 0 if only_dense else _FROM_BYTES
         """Size of a new log from which a compaction is worth a look."""
-        self.holds_little = False
+        self.is_low_memory = False
         """Whether memory counts more than time."""
         self._reducers = reducers
         self._spare_bytes = self.from_bytes if merges_late else 0
         self._growth = 1.0 if only_dense else _GROWTH  # dense members keep one running sum
 
-    def hold_little(self, growth: float) -> None:
+    def low_memory(self, growth: float) -> None:
         """Merge a log when it is so many times as large as its distinct rows, and keep no large free memory."""
-        self._growth, self.holds_little = growth, True
+        self._growth, self.is_low_memory = growth, True
 
     def look(self, round_: Round) -> None:
         """Compact the log if it is large. To be called after adding to it."""
@@ -84,7 +84,7 @@ class Compactor:
             prefix = round_.begin_compaction(above_bytes=above)
             if prefix is None:
                 return freed
-            if self.holds_little:
+            if self.is_low_memory:
                 trim_large()  # such as the last result
             merged, line = None, 0.0
             try:
@@ -96,7 +96,7 @@ class Compactor:
             if merged is None:
                 return freed
             freed = True
-            if self.holds_little:
+            if self.is_low_memory:
                 del prefix, merged
                 trim_large()
 
@@ -115,7 +115,7 @@ class Compactor:
             return None, max(line, _NEXT_LOOK * (num_bytes - spare) + spare)
         merged = Contribution(
             blocks,
-            tuple(next((c.forms[i] for c in contributions if c.forms[i] is not None), None) for i in members),
+            tuple(next((c.row_shapes[i] for c in contributions if c.row_shapes[i] is not None), None) for i in members),
             sum(block.num_bytes for block in blocks),
             num_gradients=sum(contribution.num_gradients for contribution in contributions),
         )

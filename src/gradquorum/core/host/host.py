@@ -13,11 +13,19 @@ from gradquorum.core.dtypes import real_dtype, round_weight
 from gradquorum.core.engine import get_engine
 from gradquorum.core.errors import CancelledError, ClosedError, InvalidArgumentError, ResourceExhaustedError, no_memory
 from gradquorum.core.host.compaction import Compactor, trim_large
-from gradquorum.core.host.reducers import make_reducers, plainest
+from gradquorum.core.host.reducers import fast_path, make_reducers
 from gradquorum.core.inputs.specs import DenseSpec, RoundSpec, SparseSpec
 from gradquorum.core.inputs.validation import CheckedGradient, CheckedSparse, check_row_shape
 from gradquorum.core.rounds.membership import sort_workers, worker_key
-from gradquorum.core.rounds.records import Batch, Contribution, FormConflict, LagConflict, Merged, NotFinite, Terms
+from gradquorum.core.rounds.records import (
+    ApplyOptions,
+    Batch,
+    Contribution,
+    LagConflict,
+    Merged,
+    NotFinite,
+    RowShapeConflict,
+)
 from gradquorum.core.rounds.round import Round
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import Deadline
@@ -27,7 +35,7 @@ from gradquorum.core.values.receipts import ApplyReceipt
 class RoundHost:
     """Makes blocks of gradients, offers them to its round, compacts its log and merges what is detached.
 
-    Nothing here is guarded: after `__init__` only `hold_little` changes it, and single calls of `coroutines`. The round
+    Nothing here is guarded: after `__init__` only `low_memory` changes it, and single calls of `coroutines`. The round
     has the lock.
     """
 
@@ -59,7 +67,7 @@ class RoundHost:
         self._by_worker = options.order == "worker"
         self._check_finite = options.on_nonfinite != "keep"
         self._refuses_nonfinite = options.on_nonfinite == "raise"
-        self._plain_block, self._row_shape, self._num_table_rows = plainest(spec, self._reducers[0])
+        self._plain_block, self._row_shape, self._num_table_rows = fast_path(spec, self._reducers[0])
         self._packed_block: Any = None if self._plain_block is None else self._reducers[0].packed_block
         self.coroutines: set[Any] = set()
         """The takes that coroutines wait for, in case their event loop is closed under them."""
@@ -74,14 +82,14 @@ class RoundHost:
             raise_nonfinite=self._refuses_nonfinite,
         )
 
-    def hold_little(self, growth: float) -> None:
+    def low_memory(self, growth: float) -> None:
         """Merge the log when it is so many times as large as its distinct rows, and let memory count more than time.
 
         Large pieces of freed memory are not kept for reuse, and a take consumes the blocks of its round. Call it before
         any apply. The round must then have one user, who calls it from one thread at a time and never asks for its
         state.
         """
-        self._compactor.hold_little(growth)
+        self._compactor.low_memory(growth)
 
     def make_room(self) -> None:
         """Merge the log now if that frees much of it, so that what comes has its memory."""
@@ -93,27 +101,27 @@ class RoundHost:
         self,
         handle: Handle,
         gradients: CheckedGradient,
-        terms: Terms,
+        options: ApplyOptions,
         deadline: Deadline | None = None,
     ) -> ApplyReceipt:
         """Put a gradient in order, copy it, and have it judged. The deadline is by default that of the terms."""
-        self._raise_late_error(gradients, terms.local_step)
-        deadline = deadline or (None if terms.timeout is None else Deadline(terms.timeout))
-        lag = self.round.lag_of(terms.local_step) if self._policy.weighs else 0
+        self._raise_late_error(gradients, options.local_step)
+        deadline = deadline or (None if options.timeout is None else Deadline(options.timeout))
+        lag = self.round.lag_of(options.local_step) if self._policy.weighs else 0
         while True:
             try:
-                contribution = self._contribution(gradients, terms, lag)
+                contribution = self._contribution(gradients, options, lag)
             except MemoryError as error:
                 raise no_memory(error) from error
             try:
-                receipt = self._offer(handle, contribution, terms, deadline)
+                receipt = self._offer(handle, contribution, options, deadline)
                 break
             except LagConflict as conflict:  # the step has changed meanwhile
                 lag = conflict.lag
             except NotFinite:
                 names = [self._where(i) or "grad: " for i, block in enumerate(contribution.blocks) if not block.finite]
                 raise InvalidArgumentError(f"{''.join(names)}expected finite values, got NaN or infinity") from None
-            except FormConflict as conflict:
+            except RowShapeConflict as conflict:
                 self._raise_conflict(gradients, conflict.member, conflict.expected)
                 raise  # cannot happen: the forms do differ
         del contribution  # from here on only the log keeps it
@@ -125,7 +133,7 @@ class RoundHost:
         handle: Handle,
         indices: Any,
         values: Any,
-        terms: Terms,
+        options: ApplyOptions,
         packed_shape: tuple[int, ...] | None = None,
     ) -> ApplyReceipt | None:
         """Check and apply in one go; None, and nothing has happened, unless it is the plainest of gradients.
@@ -136,7 +144,7 @@ class RoundHost:
             handle: on the round.
             indices: of the gradient, or the memory in which it lies, as `AbstractSparseReducer.pack` writes it,
             values: of the gradient, or how many rows lie there,
-            terms: of the gradient,
+            options: of the gradient,
             packed_shape: None, or the shape of those rows.
         """
         make, row_shape = self._plain_block, self._row_shape
@@ -150,12 +158,12 @@ class RoundHost:
             if type(values) is not ndarray:
                 return None
             row_shape = values.shape[1:]
-        weight = terms.weight
+        weight = options.weight
         if self._weight_dtypes[0] is not None:
             weight = round_weight(weight, self._weight_dtypes[0])
         rows, check = self._num_table_rows, self._check_finite
         try:
-            block = make(indices, values, row_shape, rows, weight, terms.lend, check)
+            block = make(indices, values, row_shape, rows, weight, options.lend, check)
         except MemoryError as error:
             raise no_memory(error) from error
         if block is None or (self._refuses_nonfinite and not block.finite):
@@ -164,16 +172,16 @@ class RoundHost:
             (block,),
             (row_shape,),
             block.num_bytes,
-            terms.worker,
-            terms.sequence,
+            options.worker,
+            options.sequence,
             not check or block.finite,
-            terms.lend and block.lent,
+            options.lend and block.lent,
         )
         try:
-            receipt = self.round.offer(handle, contribution, terms.local_step)
+            receipt = self.round.offer(handle, contribution, options.local_step)
             if receipt is None:
-                receipt = self._offer(handle, contribution, terms)
-        except FormConflict:
+                receipt = self._offer(handle, contribution, options)
+        except RowShapeConflict:
             return None
         del block, contribution
         if self._compacts and self.round.log_bytes > self.round.compact_above_bytes:
@@ -181,60 +189,60 @@ class RoundHost:
         return receipt
 
     def _offer(
-        self, handle: Handle, contribution: Contribution, terms: Terms, deadline: Deadline | None = None
+        self, handle: Handle, contribution: Contribution, options: ApplyOptions, deadline: Deadline | None = None
     ) -> ApplyReceipt:
         """Have a contribution judged, when there is room for it."""
         has_waited = False
         while True:
             try:
-                receipt = self.round.offer(handle, contribution, terms.local_step)
+                receipt = self.round.offer(handle, contribution, options.local_step)
             except ClosedError:
                 if has_waited:  # there was room when it was closed
                     raise CancelledError("apply was cancelled while it waited for room") from None
                 raise
             if receipt is not None:
                 return receipt
-            deadline = deadline or Deadline(terms.timeout)
+            deadline = deadline or Deadline(options.timeout)
             if not self._compactor.compact(self.round, 1.1, 0):
-                self.round.wait_for_room(handle, contribution, terms.local_step, deadline)
+                self.round.wait_for_room(handle, contribution, options.local_step, deadline)
                 has_waited = True
                 deadline.check()
 
-    def _contribution(self, gradients: CheckedGradient, terms: Terms, lag: int) -> Contribution:
-        lateness = self._lateness(terms, lag) if lag else 1.0
+    def _contribution(self, gradients: CheckedGradient, options: ApplyOptions, lag: int) -> Contribution:
+        lateness = self._lateness(options, lag) if lag else 1.0
         blocks: list[Any] = []
         num_bytes, finite, lent, vanishes = 0, True, False, False
         for i, (reducer, gradient) in enumerate(zip(self._reducers, gradients, strict=True)):
             weight, weight_dtype = 1.0, self._weight_dtypes[i]
             if weight_dtype is not None:
-                weight = round_weight(lateness * (terms.weight if self._has_weight[i] else 1.0), weight_dtype)
+                weight = round_weight(lateness * (options.weight if self._has_weight[i] else 1.0), weight_dtype)
                 vanishes = vanishes or weight == 0
-            lend = terms.lend or not gradient.borrowed  # what was converted for us need not be copied again
+            lend = options.lend or not gradient.borrowed  # what was converted for us need not be copied again
             values = gradient[:2] if isinstance(gradient, CheckedSparse) else gradient[:1]
             block = reducer.block(*values, weight=weight, lend=lend, check_finite=self._check_finite)
             blocks.append(block)
             num_bytes += block.num_bytes
             finite = finite and block.finite
             lent = lent or (block.lent and gradient.borrowed)
-        forms = tuple([gradient.row_shape for gradient in gradients])
-        names = terms.worker, terms.sequence
-        return Contribution(tuple(blocks), forms, num_bytes, *names, finite, lent, lag=lag, vanishes=vanishes)
+        row_shapes = tuple([gradient.row_shape for gradient in gradients])
+        names = options.worker, options.sequence
+        return Contribution(tuple(blocks), row_shapes, num_bytes, *names, finite, lent, lag=lag, vanishes=vanishes)
 
-    def _lateness(self, terms: Terms, lag: int) -> float:
+    def _lateness(self, options: ApplyOptions, lag: int) -> float:
         """Return the weight of a late gradient; any number for one that will be dropped, as it has none."""
         if lag > self._policy.max_lag:
             return 1.0
         try:
             return self._policy.weight(lag)
         except Exception:
-            if not self.round.was_judged(terms.worker, terms.sequence):  # a duplicate has no weight, either
+            if not self.round.was_judged(options.worker, options.sequence):  # a duplicate has no weight, either
                 raise
             return 1.0
 
     def _raise_late_error(self, gradients: CheckedGradient, local_step: int | None) -> None:
         for member, gradient in enumerate(gradients):
             if gradient.late_error is not None:
-                expected = self.round.forms_for(local_step)[member]
+                expected = self.round.row_shapes_for(local_step)[member]
                 if expected is not None:
                     self._raise_conflict(gradients, member, expected)
                 raise InvalidArgumentError(gradient.late_error)
@@ -295,20 +303,20 @@ class RoundHost:
         contributions = batch.contributions
         if self._by_worker:
             contributions = sorted(contributions, key=_worker_order)
-        holds_little = self._compactor.holds_little
-        if holds_little:
+        is_low_memory = self._compactor.is_low_memory
+        if is_low_memory:
             trim_large()
         try:
             members: list[Any] = []
             left_out: tuple[int, ...] = ()
-            for shape in batch.forms:  # `enumerate` and a comprehension would take half as long as a small merge
+            for shape in batch.row_shapes:  # `enumerate` and a comprehension would take half as long as a small merge
                 i, blocks = len(members), []
                 for contribution in contributions:
                     blocks.append(contribution.blocks[i])
                 if shape is None:
                     shape = _empty_shape(self._specs[i])
                     left_out += (i,)
-                if holds_little and isinstance(self._specs[i], SparseSpec):
+                if is_low_memory and isinstance(self._specs[i], SparseSpec):
                     batch.kept = batch.kept or {}
                     kept = batch.kept.setdefault(i, [])
                     members.append(self._reducers[i].consume(blocks, shape, batch.num_gradients, kept))

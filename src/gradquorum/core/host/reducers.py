@@ -46,7 +46,7 @@ def make_mergers(spec: RoundSpec) -> list[Any]:
     ]
 
 
-def plainest(spec: RoundSpec, reducer: Any) -> tuple[Callable[..., Any] | None, tuple[int, ...] | None, int]:
+def fast_path(spec: RoundSpec, reducer: Any) -> tuple[Callable[..., Any] | None, tuple[int, ...] | None, int]:
     """Return what a shortcut for the plainest gradients needs, the reducer being that of the first member.
 
     That is how to make a block (None if the round is not of the kind), the row shape (None for any), and the rows of

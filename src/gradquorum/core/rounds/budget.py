@@ -25,7 +25,7 @@ class Budget:
         """Tell whether so much more may be held."""
         return self._max_bytes is None or held_bytes + num_bytes <= self._max_bytes
 
-    def look_again(self) -> None:
+    def notify_waiters(self) -> None:
         """Wake who waits for room: some was freed, or none can be any more. The caller holds the lock."""
         if self._line:
             wake_all(self._line)
@@ -77,7 +77,7 @@ class Budget:
         """Let the apply of that deadline wait no longer."""
         with self._lock:
             deadline.at = 0.0
-            self.look_again()
+            self.notify_waiters()
 
     def wait(self, waiter: Waiter, deadline: Deadline) -> None:
         """Wait until it is worth another look.

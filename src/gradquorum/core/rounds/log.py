@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from gradquorum.core.rounds.membership import Worker
-from gradquorum.core.rounds.records import Contribution, Forms, conflict, merged_forms
+from gradquorum.core.rounds.records import Contribution, RowShapes, conflict, merged_row_shapes
 
 
 class Log:
@@ -15,23 +15,23 @@ class Log:
         contributions: the gradients; the merged prefix of the log is one contribution.
         num_gradients: in all of them.
         num_bytes: memory that they keep alive.
-        forms: the row shapes, on which they agree.
+        row_shapes: the row shapes, on which they agree.
         by_worker: how many gradients each named worker has here.
     """
 
-    __slots__ = ("by_worker", "contributions", "forms", "num_bytes", "num_gradients")
+    __slots__ = ("by_worker", "contributions", "num_bytes", "num_gradients", "row_shapes")
 
-    def __init__(self, no_forms: Forms) -> None:
+    def __init__(self, no_row_shapes: RowShapes) -> None:
         self.contributions: list[Contribution] = []
         self.num_gradients = 0
         self.num_bytes = 0
-        self.forms = no_forms
+        self.row_shapes = no_row_shapes
         self.by_worker: dict[Worker, int] = {}
 
     @classmethod
-    def of(cls, gradients: Iterable[Contribution], no_forms: Forms) -> Log:
+    def of(cls, gradients: Iterable[Contribution], no_row_shapes: RowShapes) -> Log:
         """Return a log of gradients none of which is merged yet."""
-        log = cls(no_forms)
+        log = cls(no_row_shapes)
         for gradient in gradients:
             log.append(gradient)
         return log
@@ -41,23 +41,23 @@ class Log:
         self.contributions.append(gradient)
         self.num_gradients += 1
         self.num_bytes += gradient.num_bytes
-        self.forms = merged_forms(self.forms, gradient.forms)
+        self.row_shapes = merged_row_shapes(self.row_shapes, gradient.row_shapes)
         if gradient.worker is not None:
             self.by_worker[gradient.worker] = self.by_worker.get(gradient.worker, 0) + 1
 
-    def split(self, number: int, no_forms: Forms) -> tuple[Log, Log]:
+    def split(self, number: int, no_row_shapes: RowShapes) -> tuple[Log, Log]:
         """Return the first so many gradients, and the rest. None may be merged yet."""
-        return Log.of(self.contributions[:number], no_forms), Log.of(self.contributions[number:], no_forms)
+        return Log.of(self.contributions[:number], no_row_shapes), Log.of(self.contributions[number:], no_row_shapes)
 
-    def followed_by(self, late: Log, max_per_worker: int | None, no_forms: Forms) -> tuple[Log, Log]:
+    def followed_by(self, late: Log, max_per_worker: int | None, no_row_shapes: RowShapes) -> tuple[Log, Log]:
         """Return this log with late gradients behind, and those of them that have to wait for a later round.
 
         These are the ones that their worker has no place for, or whose row shape is another.
         """
-        together, waiting = Log.of(self.contributions, no_forms), Log(no_forms)
+        together, waiting = Log.of(self.contributions, no_row_shapes), Log(no_row_shapes)
         for gradient in late.contributions:
             count = 0 if gradient.worker is None else together.by_worker.get(gradient.worker, 0)
             is_full = max_per_worker is not None and count >= max_per_worker
-            fits = not is_full and conflict(together.forms, gradient.forms) is None
+            fits = not is_full and conflict(together.row_shapes, gradient.row_shapes) is None
             (together if fits else waiting).append(gradient)
         return together, waiting

@@ -11,16 +11,16 @@ from msgspec.structs import replace
 if TYPE_CHECKING:
     from gradquorum.core.rounds.dedup import Marks
 
-Forms = tuple[tuple[int, ...] | None, ...]
+RowShapes = tuple[tuple[int, ...] | None, ...]
 """For each member the shape of a row (dense: of the array), None where it is not known."""
 
 
-def merged_forms(first: Forms, second: Forms) -> Forms:
+def merged_row_shapes(first: RowShapes, second: RowShapes) -> RowShapes:
     """Return for each member the shape that one of them knows; where both do, they agree."""
     return tuple(b if a is None else a for a, b in zip(first, second, strict=True))
 
 
-class FormConflict(Exception):
+class RowShapeConflict(Exception):
     """A gradient's row shape differs from that of the gradients in the round. Never leaves the package."""
 
     def __init__(self, member: int, expected: tuple[int, ...]) -> None:
@@ -29,25 +29,25 @@ class FormConflict(Exception):
         self.expected = expected
 
 
-def conflict(forms: Forms, offered: Forms) -> int | None:
+def conflict(row_shapes: RowShapes, offered: RowShapes) -> int | None:
     """Return the first member whose shapes are known and differ."""
-    for member, (a, b) in enumerate(zip(forms, offered, strict=True)):
+    for member, (a, b) in enumerate(zip(row_shapes, offered, strict=True)):
         if a is not None and b is not None and a != b:
             return member
     return None
 
 
-def check_forms(forms: Forms, offered: Forms) -> None:
+def check_row_shapes(row_shapes: RowShapes, offered: RowShapes) -> None:
     """Check the row shapes of a gradient against those of a round.
 
     Raises:
-        FormConflict: one differs.
+        RowShapeConflict: one differs.
     """
-    member = conflict(forms, offered)
+    member = conflict(row_shapes, offered)
     if member is not None:
-        expected = forms[member]
+        expected = row_shapes[member]
         assert expected is not None
-        raise FormConflict(member, expected)
+        raise RowShapeConflict(member, expected)
 
 
 class LagConflict(Exception):
@@ -66,7 +66,7 @@ CONTRIBUTION_BYTES = 1 << 10
 """About what a contribution takes besides the rows of its blocks: objects of Python's and of the engine."""
 
 
-class Terms(Struct, frozen=True, eq=False, gc=False):
+class ApplyOptions(Struct, frozen=True, eq=False, gc=False):
     """What goes with a gradient on its way to the round: checked, but for what only the round can know."""
 
     local_step: int | None
@@ -84,7 +84,7 @@ class Contribution(Struct, eq=False, weakref=True):
 
     Attributes:
         blocks: one for each member of the round.
-        forms: the row shape of each member's block.
+        row_shapes: the row shape of each member's block.
         num_bytes: memory that the blocks keep alive.
         finite: False if it was checked for NaN and infinity and has one.
         lent: whether a block reads an array of the caller's.
@@ -96,7 +96,7 @@ class Contribution(Struct, eq=False, weakref=True):
     """
 
     blocks: tuple[Any, ...]
-    forms: Forms
+    row_shapes: RowShapes
     num_bytes: int
     worker: int | str | None = None
     sequence: int | None = None
@@ -112,7 +112,7 @@ class Batch(Struct, eq=False):
 
     Attributes:
         contributions: in order of acceptance.
-        forms: the row shape of each member.
+        row_shapes: the row shape of each member.
         num_gradients: in it.
         num_bytes: memory that it keeps alive.
         step: the round's step before it was detached.
@@ -122,7 +122,7 @@ class Batch(Struct, eq=False):
     """
 
     contributions: list[Contribution]
-    forms: Forms
+    row_shapes: RowShapes
     num_gradients: int
     num_bytes: int
     step: int
@@ -162,7 +162,7 @@ class Prefix(Struct, eq=False, weakref=True):
     thread: int
 
 
-class Figures(NamedTuple):
+class WaitStats(NamedTuple):
     """What a message about a wait says."""
 
     have: int
@@ -203,7 +203,7 @@ class Snapshot(NamedTuple):
     log: list[Contribution]
     num_gradients: int
     """In the log."""
-    forms: Forms
+    row_shapes: RowShapes
     accepted: dict[int | str, int]
     """Gradients of each named worker in the log."""
     deferred: tuple[Contribution, ...]

@@ -11,7 +11,7 @@ nothing and make no tuple, list, dict or slice, for which CPython 3.11 may colle
 last.
 
 * If an exception is raised, two things can be left to do: serving a queue whose head can now be served, and taking back
-  an abandoned ticket. `_settle`, with which calls begin, does both.
+  an abandoned ticket. `_recover`, with which calls begin, does both.
 * If the handler or finalizer calls the same round, the lock lets it in, as it is the same thread. Each commit changes
   ``_version``, and whoever was preparing another commit then starts again.
 """
@@ -35,15 +35,15 @@ from gradquorum.core.rounds.records import (
     CONTRIBUTION_BYTES,
     Batch,
     Contribution,
-    Figures,
-    Forms,
     LagConflict,
     NotFinite,
     Overview,
     Prefix,
+    RowShapes,
     Snapshot,
-    check_forms,
-    merged_forms,
+    WaitStats,
+    check_row_shapes,
+    merged_row_shapes,
 )
 from gradquorum.core.rounds.waiters import Handle, RLock, Ticket, cancel_closed, check_may_wait, leave_line
 from gradquorum.core.system.clock import Deadline
@@ -76,7 +76,7 @@ class Round:
         self._lock: RLock = threading.RLock()
         self._version = 0
         """Counts the commits."""
-        self._no_forms: Forms = (None,) * num_members
+        self._no_row_shapes: RowShapes = (None,) * num_members
         self._max_per_worker = max_per_worker
         self._is_bounded = max_bytes is not None
         """Whether there is a budget of memory."""
@@ -93,7 +93,7 @@ class Round:
         self.arrivals: Arrivals | None = None
         """The times at which gradients come, if somebody asked for them."""
 
-        self._open = Log(self._no_forms)
+        self._open = Log(self._no_row_shapes)
         """The open round."""
         self._num_stale = 0
         """Gradients dropped as stale since the open round began."""
@@ -101,7 +101,7 @@ class Round:
         """Those before."""
         self._num_taken = 0
         """Gradients of the rounds that takes have detached."""
-        self._deferred = Log(self._no_forms)
+        self._deferred = Log(self._no_row_shapes)
         """Late gradients that wait for the next round."""
         self._serial = 0
         """Counts the rounds that were detached or discarded."""
@@ -142,7 +142,7 @@ class Round:
     def close(self, handle: Handle, *, for_all: bool = False) -> int:
         """Close one handle or all, end their waits, and return how many gradients that discarded."""
         with self._lock:
-            self._settle()
+            self._recover()
             # If Ctrl-C interrupts a close, the next one finishes it: all of this may be done twice.
             if for_all and not handle.closed:
                 for closing in list(self._handles):
@@ -178,7 +178,7 @@ class Round:
         """Judge one gradient; None if there is no memory for it and nothing has been judged.
 
         Raises:
-            FormConflict: its row shape differs from the round's.
+            RowShapeConflict: its row shape differs from the round's.
             LagConflict: it was weighed for another lag.
             NotFinite: it would count, but is not finite, and the round raises then.
             InvalidArgumentError: its sequence lies below the window of its worker's marks.
@@ -188,7 +188,7 @@ class Round:
         with self._lock:
             while True:
                 if self.abandoned or self._queue:
-                    self._settle()
+                    self._recover()
                 version = self._version
                 if handle.closed:
                     self._check_open(handle)
@@ -211,13 +211,13 @@ class Round:
                     status = ApplyStatus.STALE
                     if self._staleness.defers:
                         status, log = ApplyStatus.DEFERRED, self._deferred
-                forms = log.forms
+                row_shapes = log.row_shapes
                 if status is not ApplyStatus.STALE:
                     if not log.contributions:
-                        forms = contribution.forms
-                    elif forms != contribution.forms:
-                        check_forms(forms, contribution.forms)
-                        forms = merged_forms(forms, contribution.forms)
+                        row_shapes = contribution.row_shapes
+                    elif row_shapes != contribution.row_shapes:
+                        check_row_shapes(row_shapes, contribution.row_shapes)
+                        row_shapes = merged_row_shapes(row_shapes, contribution.row_shapes)
                     if worker is not None:
                         accepted = log.by_worker.get(worker, 0)
                     if not contribution.finite:
@@ -243,7 +243,7 @@ class Round:
                 log.contributions += added
                 log.num_gradients += 1
                 log.num_bytes += contribution.num_bytes
-                log.forms = forms
+                log.row_shapes = row_shapes
                 if worker is not None:
                     log.by_worker[worker] = accepted + 1
             elif status is ApplyStatus.STALE:
@@ -258,12 +258,12 @@ class Round:
             borrower = weakref.ref(contribution)
         return ApplyReceipt(status, step, lag, count, None, borrower)
 
-    def forms_for(self, local_step: int | None) -> Forms:
+    def row_shapes_for(self, local_step: int | None) -> RowShapes:
         """Return the row shapes that a gradient of that step has to match."""
         with self._lock:
             if local_step is None or self.step - local_step <= self._staleness.max_lag:
-                return self._open.forms
-            return self._deferred.forms
+                return self._open.row_shapes
+            return self._deferred.row_shapes
 
     def lag_of(self, local_step: int | None) -> int:
         """Return how late a gradient of that step is at this moment."""
@@ -295,7 +295,7 @@ class Round:
         """Wait until there may be room for a gradient, or it needs none; the errors are those of `Budget`."""
         num_bytes = contribution.num_bytes
         with self._lock:
-            self._settle()
+            self._recover()
             self._check_open(handle)
             if self.budget.has_room(num_bytes, self.held_bytes):
                 return
@@ -315,7 +315,7 @@ class Round:
     def why_stuck(self) -> str | None:
         """Return in words why no take can free memory as things are, or None if one can."""
         with self._lock:
-            self._settle()
+            self._recover()
             if not self._queue or self.detached_bytes:
                 return None
             have = self._open.num_gradients
@@ -332,7 +332,7 @@ class Round:
         """
         with self._lock:
             if self.abandoned or self._queue:
-                self._settle()
+                self._recover()
             if ticket.handle.closed:
                 self._check_open(ticket.handle)
             most = self._membership.most
@@ -346,12 +346,12 @@ class Round:
             if self._queue:
                 if ticket.wake is None and not ticket.decided:
                     ticket.prepare_to_wait()
-                self.budget.look_again()  # perhaps no take can free memory any more
+                self.budget.notify_waiters()  # perhaps no take can free memory any more
 
     def expire(self, ticket: Ticket) -> None:
         """End a take whose time is over, unless it has been decided."""
         with self._lock:
-            self._settle()
+            self._recover()
             have, need = self._open.num_gradients, ticket.num_required
             error = DeadlineExceededError(
                 f"take: have {have}, need {need} at step {self.step}; {self._num_stale} dropped as stale "
@@ -376,7 +376,7 @@ class Round:
     def withdraw(self, ticket: Ticket, error: Exception | None = None) -> bool:
         """Take a ticket out of the queue, and decide it with the error if there is one; False if it was decided."""
         with self._lock:
-            self._settle()
+            self._recover()
             withdrawn = self._remove(ticket, error)
             self._serve()
             return withdrawn
@@ -388,7 +388,7 @@ class Round:
             self._version += 1
             del self._in_flight[ticket]
             if self._is_bounded:
-                self.budget.look_again()
+                self.budget.notify_waiters()
 
     @property
     def is_entered(self) -> bool:
@@ -399,15 +399,15 @@ class Round:
         """Refuse to wait in a signal handler that interrupted a call on this round."""
         check_may_wait(self._lock)
 
-    def settle(self) -> int:
+    def reclaim_abandoned(self) -> int:
         """Take back the rounds of abandoned tickets; return how many gradients were lost, as the round had closed."""
         with self._lock:
-            self._settle()
+            self._recover()
             orphaned = self._num_orphaned
             self._num_orphaned = 0
         return orphaned
 
-    def _settle(self) -> None:
+    def _recover(self) -> None:
         """Do what an exception may have left undone: abandoned tickets, then a servable queue."""
         while self.abandoned:
             ticket = self.abandoned[0]
@@ -470,12 +470,12 @@ class Round:
             error = InvalidArgumentError(f"global_step is {MAX_STEP}: a take would pass int64; set_global_step first")
             self._remove(ticket, error)
             return
-        taken, rest, late = self._open, Log(self._no_forms), self._deferred
+        taken, rest, late = self._open, Log(self._no_row_shapes), self._deferred
         if ticket.exact:
-            taken, rest = taken.split(ticket.num_required, self._no_forms)
+            taken, rest = taken.split(ticket.num_required, self._no_row_shapes)
         batch = Batch(
             taken.contributions,
-            taken.forms,
+            taken.row_shapes,
             taken.num_gradients,
             taken.num_bytes,
             self.step,
@@ -483,7 +483,7 @@ class Round:
             taken.by_worker,
         )
         if late.contributions:
-            rest, late = rest.followed_by(late, self._max_per_worker, self._no_forms)
+            rest, late = rest.followed_by(late, self._max_per_worker, self._no_row_shapes)
         if version != self._version:
             return  # `_serve` looks again
         # Commit.
@@ -503,7 +503,7 @@ class Round:
         if self.arrivals is not None:
             self.arrivals.begin(self.step, self._open.num_gradients)
         if self._is_bounded:
-            self.budget.look_again()  # what waits for room may be late now, and need none
+            self.budget.notify_waiters()  # what waits for room may be late now, and need none
 
     def _end_hopeless(self) -> bool:
         """End the takes that the live workers cannot satisfy; True if there were any."""
@@ -572,14 +572,14 @@ class Round:
                     self._open.contributions[replaced] = replacement
                     self._open.num_bytes += merged.num_bytes - prefix.num_bytes
             self._compaction = None
-            self.budget.look_again()
+            self.budget.notify_waiters()
 
     # Steps
 
     def set_step(self, handle: Handle, step: int) -> int:
         """Set the step and return the one before."""
         with self._lock:
-            self._settle()
+            self._recover()
             self._check_open(handle)
             before = self.step
             # Commit.
@@ -587,7 +587,7 @@ class Round:
             self.step = step
             if self.arrivals is not None and step != before:
                 self.arrivals.restart(step, self._open.num_gradients)
-            self.budget.look_again()  # what waits for room may be late now, and need none
+            self.budget.notify_waiters()  # what waits for room may be late now, and need none
             return before
 
     def publish(self, handle: Handle, step: int | None, *, only_raise: bool = False) -> int:
@@ -606,7 +606,7 @@ class Round:
     def join(self, handle: Handle, worker: Worker) -> None:
         """Count a worker as live."""
         with self._lock:
-            self._settle()
+            self._recover()
             self._check_open(handle)
             self._version += 1
             self._membership.join(worker)
@@ -628,7 +628,7 @@ class Round:
     def num_accepted(self, handle: Handle, worker: Worker) -> int:
         """Return how many gradients of a worker the open round holds."""
         with self._lock:
-            self._settle()
+            self._recover()
             self._check_open(handle)
             return self._open.by_worker.get(worker, 0)
 
@@ -659,7 +659,7 @@ class Round:
     def num_undelivered(self) -> int:
         """The rounds that wait for a next take to deliver them."""
         with self._lock:
-            self._settle()
+            self._recover()
             return len(self._undelivered)
 
     @property
@@ -674,16 +674,16 @@ class Round:
             batches = [*self._undelivered, *self._in_flight.values()]
             return min([batch.serial for batch in batches], default=self._serial)
 
-    def figures(self) -> Figures:
+    def wait_stats(self) -> WaitStats:
         """Return what a message about a wait says."""
         with self._lock:
-            self._settle()
-            return Figures(self._open.num_gradients, self.step, self._num_stale)
+            self._recover()
+            return WaitStats(self._open.num_gradients, self.step, self._num_stale)
 
     def overview(self) -> Overview:
         """Return what an onlooker is told of this moment."""
         with self._lock:
-            self._settle()
+            self._recover()
             live = sort_workers([worker for worker, is_live in self._membership.all.items() if is_live])
             return Overview(
                 self.step,
@@ -702,7 +702,7 @@ class Round:
     def num_accumulated(self, handle: Handle) -> int:
         """Return the gradients in the open round."""
         with self._lock:
-            self._settle()
+            self._recover()
             self._check_open(handle)
             return self._open.num_gradients
 
@@ -715,7 +715,7 @@ class Round:
     def num_deferred(self) -> int:
         """The late gradients that wait for the next round."""
         with self._lock:
-            self._settle()
+            self._recover()
             return len(self._deferred.contributions)
 
     def observe(self, handle: Handle, num_rounds: int | None) -> None:
@@ -736,7 +736,7 @@ class Round:
     def snapshot(self, handle: Handle) -> Snapshot:
         """Return all that the round holds at this moment. Contributions are immutable, so it stays as it is."""
         with self._lock:
-            self._settle()
+            self._recover()
             self._check_open(handle)
             while True:
                 version = self._version
@@ -746,7 +746,7 @@ class Round:
                     self._num_stale,
                     list(self._open.contributions),
                     self._open.num_gradients,
-                    self._open.forms,
+                    self._open.row_shapes,
                     dict(self._open.by_worker),
                     tuple(self._deferred.contributions),
                     sorted([*self._undelivered, *self._in_flight.values()], key=_serial_of),
@@ -765,13 +765,17 @@ class Round:
             InvalidArgumentError: the round holds gradients. Nothing has changed.
             ClosedError: the handle has been closed.
         """
-        log, deferred, marks = Log(snapshot.forms), Log.of(snapshot.deferred, self._no_forms), dict(snapshot.marks)
+        log, deferred, marks = (
+            Log(snapshot.row_shapes),
+            Log.of(snapshot.deferred, self._no_row_shapes),
+            dict(snapshot.marks),
+        )
         log.contributions, log.by_worker = list(snapshot.log), dict(snapshot.accepted)
         log.num_gradients = snapshot.num_gradients
         log.num_bytes = sum(contribution.num_bytes for contribution in snapshot.log)
         with self._lock:
             while True:
-                self._settle()
+                self._recover()
                 version, serial = self._version, self._serial
                 self._check_open(handle)
                 held = self._open.num_gradients + self._deferred.num_gradients
@@ -803,7 +807,7 @@ class Round:
     def discard(self, handle: Handle) -> int:
         """Empty the open round, and what waits for the next, and return how many gradients that were."""
         with self._lock:
-            self._settle()
+            self._recover()
             self._check_open(handle)
             count, dropped = self._clear()
             if self.arrivals is not None:
@@ -815,13 +819,13 @@ class Round:
     def _clear(self) -> tuple[int, object]:
         """Empty the open round and what waits for the next; return the number of gradients, and what holds them."""
         dropped = self._open, self._deferred
-        log, deferred = Log(self._no_forms), Log(self._no_forms)
+        log, deferred = Log(self._no_row_shapes), Log(self._no_row_shapes)
         # Commit.
         self._version += 1
         self._open, self._deferred = log, deferred
         self._serial += 1
         self.compact_above_bytes = self._compact_from_bytes
-        self.budget.look_again()
+        self.budget.notify_waiters()
         return sum(log.num_gradients for log in dropped), dropped
 
 

@@ -75,7 +75,7 @@ class KeyLocks:
             return self._locks.setdefault(key, threading.RLock())
 
 
-class Gate:
+class SignalSafeEvent:
     """An event. A KeyboardInterrupt at any moment of a wait does it no harm, as it would a `threading.Event`."""
 
     def __init__(self) -> None:

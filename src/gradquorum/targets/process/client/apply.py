@@ -10,10 +10,10 @@ from numpy.typing import NDArray
 
 from gradquorum.core.engine import TENSOR_MEMORY
 from gradquorum.core.errors import no_memory
-from gradquorum.core.host.reducers import make_mergers, plainest
+from gradquorum.core.host.reducers import fast_path, make_mergers
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.inputs.validation import CheckedDense, CheckedGradient, CheckedSparse, plain_sparse
-from gradquorum.core.rounds.records import Terms
+from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.codec import to_worker
 from gradquorum.targets.process.client.connection import Connection
@@ -38,10 +38,10 @@ class Sender:
         self._only = only if len(self._members) == 1 and isinstance(only, SparseSpec) else None
         self._plain_block: Callable[..., Any] | None = None
         if self._only is not None and self._mergers[0] is not None:
-            self._plain_block, self._row_shape, self._num_table_rows = plainest(spec, self._mergers[0])
+            self._plain_block, self._row_shape, self._num_table_rows = fast_path(spec, self._mergers[0])
             self._pack = self._mergers[0].pack
 
-    def apply(self, gradients: CheckedGradient, terms: Terms) -> ApplyReceipt:
+    def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
         """Offer a gradient. Nothing is lent: the caller may write to its arrays at once.
 
         Raises:
@@ -53,15 +53,15 @@ class Sender:
             gradients = [_merged(*one, copied) for one in zip(self._mergers, gradients, strict=True)]
         except MemoryError as error:
             raise no_memory(error) from error
-        return self._send_arrays(gradients, terms)
+        return self._send_arrays(gradients, options)
 
-    def apply_plain(self, indices: Any, values: Any, terms: Terms) -> ApplyReceipt | None:
+    def apply_plain(self, indices: Any, values: Any, options: ApplyOptions) -> ApplyReceipt | None:
         """Check and apply in one go; None, and nothing has happened, unless it is the plainest of gradients."""
         if self._only is None:
             return None
         if self._plain_block is None:
             gradient = plain_sparse(self._only, indices, values)
-            return None if gradient is None else self._send_arrays((gradient,), terms)
+            return None if gradient is None else self._send_arrays((gradient,), options)
         row_shape = self._row_shape
         if type(values) is not np.ndarray:
             if not isinstance(values, TENSOR_MEMORY):
@@ -77,21 +77,21 @@ class Sender:
         if block is None:
             return None
         parts = (m.Part(len(block), row_shape),)
-        return self._send(parts, block.packed_bytes, lambda memory: self._pack(block, memory), terms)
+        return self._send(parts, block.packed_bytes, lambda memory: self._pack(block, memory), options)
 
-    def _send_arrays(self, gradients: CheckedGradient, terms: Terms) -> ApplyReceipt:
+    def _send_arrays(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
         parts, arrays, num_bytes = gradient_parts(gradients)
-        return self._send(parts, num_bytes, lambda memory: write(memory, arrays), terms)
+        return self._send(parts, num_bytes, lambda memory: write(memory, arrays), options)
 
     def _send(
-        self, parts: tuple[m.Part, ...], num_bytes: int, write_to: Callable[[Any], None], terms: Terms
+        self, parts: tuple[m.Part, ...], num_bytes: int, write_to: Callable[[Any], None], options: ApplyOptions
     ) -> ApplyReceipt:
-        return to_receipt(self._client.with_connection(self._exchange, terms, parts, num_bytes, write_to))
+        return to_receipt(self._client.with_connection(self._exchange, options, parts, num_bytes, write_to))
 
     def _exchange(
         self,
         connection: Connection,
-        terms: Terms,
+        options: ApplyOptions,
         parts: tuple[m.Part, ...],
         num_bytes: int,
         write_to: Callable[[Any], None],
@@ -99,32 +99,37 @@ class Sender:
         if num_bytes <= INLINE_BYTES:
             inline = bytearray(num_bytes)
             write_to(inline)
-            return self._offer(connection, terms, parts, None, bytes(inline))
+            return self._offer(connection, options, parts, None, bytes(inline))
         while True:
-            block = self.block(connection, num_bytes, terms)
+            block = self.block(connection, num_bytes, options)
             if isinstance(block, m.Failure):
                 return block
             write_to(connection.free[block])
             connection.lent[block] = connection.free.pop(block)
-            reply = self._offer(connection, terms, parts, block, None)
+            reply = self._offer(connection, options, parts, block, None)
             if type(reply) is not m.Reclaimed:  # at most once: a block that was asked for stays until it is offered
                 return reply
 
     def _offer(
-        self, connection: Connection, terms: Terms, parts: tuple[m.Part, ...], block: int | None, inline: bytes | None
+        self,
+        connection: Connection,
+        options: ApplyOptions,
+        parts: tuple[m.Part, ...],
+        block: int | None,
+        inline: bytes | None,
     ) -> Any:
         """Offer what has been written, and return the reply."""
-        worker = None if terms.worker is None else to_worker(terms.worker)
+        worker = None if options.worker is None else to_worker(options.worker)
         message = m.Apply(
             self._handle,
             block,
             inline,
             parts,
-            terms.local_step,
+            options.local_step,
             worker,
-            terms.sequence,
-            terms.weight,
-            terms.timeout,
+            options.sequence,
+            options.weight,
+            options.timeout,
         )
         reply = self._client.exchange(connection, message, outcome_known=False, ahead=True)
         if type(reply) is m.Judged:
@@ -133,7 +138,7 @@ class Sender:
             connection.give_back((), reply.reclaimed)
         return reply
 
-    def block(self, connection: Connection, num_bytes: int, terms: Terms) -> Any:
+    def block(self, connection: Connection, num_bytes: int, options: ApplyOptions) -> Any:
         """Return the smallest free block that is large enough, or a new one, or the server's refusal."""
         free = connection.free
         best: int | None = None
@@ -144,10 +149,10 @@ class Sender:
             return best
         # Blocks that are too small are given back: the gradients of a worker are of about one size.
         spare = tuple(list(free)[: m.MAX_IDS])
-        worker = None if terms.worker is None else to_worker(terms.worker)
-        identity = terms.local_step, worker, terms.sequence
+        worker = None if options.worker is None else to_worker(options.worker)
+        identity = options.local_step, worker, options.sequence
         reply = self._client.exchange(
-            connection, m.Lend(self._handle, _rounded(num_bytes), terms.timeout, spare, *identity)
+            connection, m.Lend(self._handle, _rounded(num_bytes), options.timeout, spare, *identity)
         )
         for number in spare:
             del free[number]

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
-from gradquorum.core.system.threads import Daemon, Gate
+from gradquorum.core.system.threads import Daemon, SignalSafeEvent
 from gradquorum.targets.futures import try_to_resolve
 from gradquorum.targets.process.client.connection import Connection
 from gradquorum.targets.process.client.session import Client
@@ -55,8 +55,8 @@ class WaitingTake:
         self._lock = threading.Lock()
         self._answered = False
         self._withdrawn = False
-        self._ended = Gate()
-        self.done = Gate()
+        self._ended = SignalSafeEvent()
+        self.done = SignalSafeEvent()
         """Open once nothing is left to do."""
         self._connection: Connection | None = None
         self._claims = [None]
@@ -144,7 +144,7 @@ class Handover(Generic[T]):
         self._handle = handle
         self._loop = loop
         self._arrived = arrived
-        self._decided = Gate()
+        self._decided = SignalSafeEvent()
         self._accepted = False
         self.job: WaitingTake | None = None
 

@@ -19,7 +19,7 @@ from gradquorum.core.errors import ClosedError, GradQuorumError, UnavailableErro
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.arrivals import ArrivalReport, QuorumFigures
-from gradquorum.core.rounds.records import Merged, Terms
+from gradquorum.core.rounds.records import ApplyOptions, Merged
 from gradquorum.core.system.background import background
 from gradquorum.core.system.memfd import map_private
 from gradquorum.core.values.receipts import ApplyReceipt
@@ -99,11 +99,11 @@ class ProcessTarget(AbstractTarget):
 
     # Applies
 
-    def apply(self, gradients: CheckedGradient, terms: Terms) -> ApplyReceipt:
-        return self._sender.apply(gradients, terms)  # the server knows what is wrong first, also with a closed handle
+    def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
+        return self._sender.apply(gradients, options)  # the server knows what is wrong first, also with a closed handle
 
-    def apply_plain(self, indices: Any, values: Any, terms: Terms) -> ApplyReceipt | None:
-        return self._sender.apply_plain(indices, values, terms)
+    def apply_plain(self, indices: Any, values: Any, options: ApplyOptions) -> ApplyReceipt | None:
+        return self._sender.apply_plain(indices, values, options)
 
     # Takes. A round is delivered when the server hears that it arrived. It keeps the round for the next take after
     # all if this process dies before it has read the answer, or if an exception leads to `retract` before the return.

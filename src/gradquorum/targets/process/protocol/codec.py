@@ -37,7 +37,7 @@ FROM_SERVER = msgspec.msgpack.Decoder(
     | m.Taken
     | m.Withdrawn
     | m.Number
-    | m.Figures
+    | m.WaitStats
     | m.Heartbeat
     | m.Bye
     | m.Detached

@@ -45,14 +45,14 @@ def arrays_of(
             raise ValueError("a part is not of the kind of its member")
         if shape is None or part.late_error is not None:
             continue
-        forms: tuple[tuple[tuple[int, ...], Any], ...]
+        row_shapes: tuple[tuple[tuple[int, ...], Any], ...]
         if rows is None:
-            forms = ((shape, spec.dtype),)
+            row_shapes = ((shape, spec.dtype),)
         elif counts:
-            forms = (((rows,), _INT64), ((rows, *shape), spec.dtype), ((rows,), _INT64))
+            row_shapes = (((rows,), _INT64), ((rows, *shape), spec.dtype), ((rows,), _INT64))
         else:
-            forms = (((rows,), _INT64), ((rows, *shape), spec.dtype))
-        for form, dtype in forms:
+            row_shapes = (((rows,), _INT64), ((rows, *shape), spec.dtype))
+        for form, dtype in row_shapes:
             start = aligned(end)
             end = start + math.prod(form) * dtype.itemsize  # Python's integers do not overflow
             if end > room:

@@ -297,7 +297,7 @@ class Number(_Message, tag=38):
     value: Int64
 
 
-class Figures(_Message, tag=39):
+class WaitStats(_Message, tag=39):
     """What a message about a wait says."""
 
     have: Size

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from gradquorum.core.engine.partition import aligned
 from gradquorum.core.errors import DeadlineExceededError, InvalidArgumentError, ResourceExhaustedError
-from gradquorum.core.rounds.records import Terms
+from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.system.memfd import map_private
 from gradquorum.targets.codec import from_text, to_text
 from gradquorum.targets.process.client.apply import Sender
@@ -130,7 +130,7 @@ def send_state(client: Client, handle: int, sender: Sender, state: Mapping[str, 
 
     def send(connection: Connection) -> Any:
         while True:
-            block = sender.block(connection, num_bytes_of(arrays), Terms(None, timeout=_ROOM_SECONDS))
+            block = sender.block(connection, num_bytes_of(arrays), ApplyOptions(None, timeout=_ROOM_SECONDS))
             if isinstance(block, m.Failure):
                 return block
             write(connection.free.pop(block), arrays)

@@ -11,7 +11,7 @@ import threading
 from typing import TYPE_CHECKING
 
 from gradquorum.core.errors import CancelledError, DeadlineExceededError, ResourceExhaustedError
-from gradquorum.core.rounds.records import Terms
+from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.targets.process.protocol.channel import BrokenChannel
@@ -52,7 +52,7 @@ class Room:
         handle: Handle,
         num_bytes: int,
         deadline: Deadline,
-        terms: Terms,
+        options: ApplyOptions,
     ) -> None:
         """Wait until the server may hold so much more, if the round's spec says that one waits.
 
@@ -69,7 +69,7 @@ class Room:
         # Who does not wait for takes may have to wait for those that have ended, but not for one after the other.
         settled_at = float("inf") if hosted.spec.options.on_full == "block" else monotonic()
         try:
-            while not hosted.round.drops(terms.local_step, terms.worker, terms.sequence):
+            while not hosted.round.drops(options.local_step, options.worker, options.sequence):
                 seconds = self._look(link, hosted, num_bytes, deadline, settled_at)
                 if seconds is None:
                     return

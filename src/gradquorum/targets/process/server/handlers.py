@@ -28,7 +28,7 @@ from gradquorum.core.inputs.validation import (
 )
 from gradquorum.core.rounds.arrivals import arrival_report
 from gradquorum.core.rounds.membership import Worker
-from gradquorum.core.rounds.records import Terms
+from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.values.receipts import ApplyReceipt
@@ -111,8 +111,8 @@ def _lend(link: Link, message: m.Lend) -> tuple[m.Lent, int]:
     needed = message.num_bytes if message.num_bytes >= LEND_FROM_BYTES else 2 * message.num_bytes
     deadline = Deadline(message.timeout)
     worker = None if message.worker is None else _worker(hosted, message.worker)
-    terms = Terms(message.local_step, worker, message.sequence)
-    link.server.room.wait(link, hosted, handle, needed, deadline, terms)
+    options = ApplyOptions(message.local_step, worker, message.sequence)
+    link.server.room.wait(link, hosted, handle, needed, deadline, options)
     mapping, descriptor = link.server.memory.make(message.num_bytes)
     link.deadline = deadline
     return m.Lent(link.blocks.add(mapping), message.num_bytes, link.blocks.freed(), link.blocks.reclaimed()), descriptor
@@ -149,7 +149,7 @@ def _judge(link: Link, message: m.Apply) -> ApplyReceipt | None:
         lend = is_lent(hosted.members, message.parts)
         if lend:  # but for the ids; what is copied after all is read no longer than that takes
             link.blocks.mark_lent(message.block, num_gradient_bytes(hosted.members, message.parts, ids=False))
-    terms = Terms(message.local_step, worker, message.sequence, message.weight, lend, message.timeout)
+    options = ApplyOptions(message.local_step, worker, message.sequence, message.weight, lend, message.timeout)
     if (
         hosted.is_plain
         and (message.block is not None or link.server.room.max_bytes is None)
@@ -159,20 +159,20 @@ def _judge(link: Link, message: m.Apply) -> ApplyReceipt | None:
         part = message.parts[0]
         is_sound = part.shape is not None and len(part.shape) < MAX_DIMS and part.late_error is None
         if is_sound and part.num_rows is not None:
-            plain: ApplyReceipt | None = hosted.host.apply_plain(handle, memory, part.num_rows, terms, part.shape)
+            plain: ApplyReceipt | None = hosted.host.apply_plain(handle, memory, part.num_rows, options, part.shape)
             if plain is not None:
                 return plain
     arrays = arrays_of(memory, hosted.members, message.parts)
     gradients = _gradients(hosted, arrays, message.parts)
     deadline = deadline or Deadline(message.timeout)
     if message.block is None:
-        link.server.room.wait(link, hosted, handle, memory.nbytes, deadline, terms)
+        link.server.room.wait(link, hosted, handle, memory.nbytes, deadline, options)
     if worker is not None:
         link.session.join(hosted, worker)
     host: RoundHost = hosted.host
     if hosted.spec.options.on_full != "block":
-        return host.apply(handle, gradients, terms)
-    receipt: ApplyReceipt = _in_slices(link, deadline, lambda part: host.apply(handle, gradients, terms, part))
+        return host.apply(handle, gradients, options)
+    receipt: ApplyReceipt = _in_slices(link, deadline, lambda part: host.apply(handle, gradients, options, part))
     return receipt
 
 
@@ -269,7 +269,7 @@ _NUMBERS: dict[str, Callable[[HostedRound, Handle], int]] = {
 def _ask(link: Link, message: m.Ask) -> Any:
     hosted, handle = link.session.get(message.handle)
     if message.what == "figures":
-        return m.Figures(*hosted.round.figures())
+        return m.WaitStats(*hosted.round.wait_stats())
     if message.what == "arrivals":
         report = arrival_report(hosted.round.arrival_times(handle))
         return m.Arrivals(report.num_rounds, tuple(m.Quorum(*figures) for figures in report.quorums))

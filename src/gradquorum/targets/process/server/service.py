@@ -18,7 +18,7 @@ from gradquorum.core.errors import ClosedError, InvalidArgumentError
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.system.background import background
 from gradquorum.core.system.clock import monotonic
-from gradquorum.core.system.threads import Daemon, Gate, after_other_threads
+from gradquorum.core.system.threads import Daemon, SignalSafeEvent, after_other_threads
 from gradquorum.targets.process.protocol import reentrancy as reentry
 from gradquorum.targets.process.protocol.address import Address
 from gradquorum.targets.process.protocol.channel import HEARTBEAT_SECONDS, Channel
@@ -73,7 +73,7 @@ class Service:
         """Whether each change is saved before the client hears of it."""
         self._save_every = checkpoint_every or _SAVE_REST_SECONDS
         self.memory = SharedMemory()
-        self._ended = Gate()
+        self._ended = SignalSafeEvent()
         self._lock = threading.RLock()  # a signal handler may close what its thread is closing
         self._links: set[Link] = set()
         self._left: list[Blocks] = []

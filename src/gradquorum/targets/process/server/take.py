@@ -12,7 +12,7 @@ from gradquorum.core.rounds.records import Merged
 from gradquorum.core.rounds.waiters import Handle, Ticket
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.targets.codec import to_worker
-from gradquorum.targets.futures import settle
+from gradquorum.targets.futures import reclaim_abandoned
 from gradquorum.targets.process.protocol.channel import BrokenChannel, Channel
 from gradquorum.targets.process.protocol.codec import FROM_CLIENT, encode
 from gradquorum.targets.process.protocol.layout import result_parts, write, write_file
@@ -145,7 +145,7 @@ class Taking:
         if ticket is None or self._hosted is None:
             return
         self._hosted.round.abandoned.append(ticket)
-        settle(self._hosted.round)
+        reclaim_abandoned(self._hosted.round)
         if was_delivered:
             self._hosted.try_to_save()
 

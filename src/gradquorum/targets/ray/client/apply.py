@@ -16,12 +16,12 @@ from gradquorum.core.errors import GradQuorumError, UnavailableError, no_memory
 from gradquorum.core.host.reducers import make_mergers, make_reducers
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.inputs.validation import CheckedDense, CheckedGradient, CheckedSparse
-from gradquorum.core.rounds.records import Terms
+from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.ray.client.session import Client
 from gradquorum.targets.ray.protocol.codec import pack_offers, pack_rows, unpack_judged
-from gradquorum.targets.ray.protocol.messages import Failure, Judged, Part, Prepared, Told, Void
+from gradquorum.targets.ray.protocol.messages import Failure, Judged, Part, PartMetadata, Prepared, Void
 from gradquorum.targets.ray.protocol.sharding import dense_shard
 
 _MAX_PLAIN_COPY = 1 << 20
@@ -41,31 +41,31 @@ class Sender:
         self._split = get_engine(spec.options.engine).split
         self._mergers = make_mergers(spec)
 
-    def apply(self, gradients: CheckedGradient, terms: Terms) -> ApplyReceipt:
+    def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
         """Offer a gradient. Nothing is lent: the caller may write to its arrays at once.
 
         Args:
             gradients: checked, one part for each member.
-            terms: that go with it.
+            options: that go with it.
 
         Raises:
             GradQuorumError: what a local apply raises.
             UnavailableError: the round was void: names what is lost of this worker, and this gradient has not counted,
                 unless `outcome_known` is False.
         """
-        return self.insist(self.prepare(gradients, terms), threading.get_ident())
+        return self.call_with_retry(self.prepare(gradients, options), threading.get_ident())
 
-    def insist(self, prepared: Prepared, thread: int) -> ApplyReceipt:
+    def call_with_retry(self, prepared: Prepared, thread: int) -> ApplyReceipt:
         """Offer a gradient that has not been offered yet, for a thread; raises like `apply`."""
         from ray.exceptions import RayError
 
-        client, terms = self._client, prepared.terms
+        client, options = self._client, prepared.options
         while True:
             client.check()
             seen = client.incarnation  # before the look at losses: what its beginning cost must have been reported
-            client.losses.report(client.reason, terms.worker)
-            if terms.worker is not None:
-                client.join(terms.worker)
+            client.losses.report(client.reason, options.worker)
+            if options.worker is not None:
+                client.join(options.worker)
             call, held = None, list[Any]()
             try:
                 call = self.send(seen, [prepared], held)
@@ -73,8 +73,8 @@ class Sender:
             except RayError as error:
                 client.resume(seen, error)
                 was_judged = self.may_be_judged(held)
-                client.losses.report(client.reason, terms.worker, outcome_known=not was_judged)
-                if terms.sequence is None and was_judged:
+                client.losses.report(client.reason, options.worker, outcome_known=not was_judged)
+                if options.sequence is None and was_judged:
                     raise UnavailableError(
                         f"a call was lost, as {client.reason or error}; whether the gradient counted is not known",
                         outcome_known=False,
@@ -87,7 +87,7 @@ class Sender:
                 if type(answer) is Failure:
                     raise answer.error
                 if type(answer) is not Void:
-                    return self.receipt(terms, unpack_judged(answer)[0], thread, seen)
+                    return self.receipt(options, unpack_judged(answer)[0], thread, seen)
                 client.resume(seen)
             prepared = self.renewed(prepared)
 
@@ -102,7 +102,7 @@ class Sender:
             answer = None if call is None else client.get(call, _WITHDRAW_SECONDS)
             if answer is None or type(answer) is Void:
                 return None
-            receipt = self.receipt(prepared.terms, unpack_judged(answer)[0], thread, seen)
+            receipt = self.receipt(prepared.options, unpack_judged(answer)[0], thread, seen)
             return f"the gradient had been judged already: {receipt.status.name}"
         except GradQuorumError as error:
             if getattr(error, "outcome_known", True):
@@ -111,11 +111,11 @@ class Sender:
             pass
         return "whether the gradient counts is not known"
 
-    def receipt(self, terms: Terms, judged: Judged | Failure, thread: int, seen: int) -> ApplyReceipt:
+    def receipt(self, options: ApplyOptions, judged: Judged | Failure, thread: int, seen: int) -> ApplyReceipt:
         """Return what the answer to an offer of an incarnation says, or raise it."""
         if isinstance(judged, Failure):
             raise judged.error
-        self._client.losses.note(terms, judged, thread, seen)
+        self._client.losses.note(options, judged, thread, seen)
         return judged.receipt
 
     def may_be_judged(self, held: Sequence[Any]) -> bool:
@@ -144,25 +144,25 @@ class Sender:
                 held.append(actor.put.remote(seen, client.token, *pack_rows(items)))
         return client.coordinator.offer.remote(client.token, seen, self._number, pack_offers(prepared), *held)
 
-    def prepare(self, gradients: CheckedGradient, terms: Terms, *, keep: bool = False) -> Prepared:
+    def prepare(self, gradients: CheckedGradient, options: ApplyOptions, *, keep: bool = False) -> Prepared:
         """Return a gradient as it is offered and sent; with `keep` none of that is the caller's memory.
 
         Raises:
             ResourceExhaustedError: there is no memory for it. Nothing has changed.
         """
         try:
-            return self._prepared(gradients, terms, keep)
+            return self._prepared(gradients, options, keep)
         except MemoryError as error:
             raise no_memory(error) from error
 
     def renewed(self, prepared: Prepared) -> Prepared:
         """Return a gradient to be offered again, in the time that is left: a key is used once."""
-        terms, deadline = prepared.terms, prepared.deadline
+        options, deadline = prepared.options, prepared.deadline
         if deadline is not None:
-            terms = replace(terms, timeout=deadline.left())
-        return prepared._replace(number=self._client.new_number(), terms=terms)
+            options = replace(options, timeout=deadline.left())
+        return prepared._replace(number=self._client.new_number(), options=options)
 
-    def _prepared(self, gradients: CheckedGradient, terms: Terms, keep: bool) -> Prepared:
+    def _prepared(self, gradients: CheckedGradient, options: ApplyOptions, keep: bool) -> Prepared:
         parts: dict[int, dict[int, Part]] = {}
         told = []
         for member, gradient in enumerate(gradients):
@@ -174,9 +174,9 @@ class Sender:
                 for shard, part in sent:
                     parts.setdefault(shard, {})[member] = part
             shards = tuple([shard for shard, _ in sent])
-            told.append(Told(shards, num_bytes, finite, gradient.late_error, gradient.row_shape))
-        deadline = None if terms.timeout is None else Deadline(terms.timeout)
-        return Prepared(self._client.new_number(), tuple(told), terms, parts, deadline)
+            told.append(PartMetadata(shards, num_bytes, finite, gradient.late_error, gradient.row_shape))
+        deadline = None if options.timeout is None else Deadline(options.timeout)
+        return Prepared(self._client.new_number(), tuple(told), options, parts, deadline)
 
     def _is_finite(self, member: int, gradient: CheckedSparse | CheckedDense) -> bool:
         """Judge a gradient as it is after its repeats are merged, in the wide type."""

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from gradquorum.core.errors import UnavailableError
 from gradquorum.core.rounds.dedup import NO_MARKS, WINDOW, Marks
 from gradquorum.core.rounds.membership import Worker, sort_workers
-from gradquorum.core.rounds.records import Terms
+from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.values.receipts import ApplyStatus
 from gradquorum.targets.ray.protocol.messages import Judged, Resumed, Standing
 
@@ -50,7 +50,7 @@ class Losses:
         with self._lock:
             return list(self._accepted)
 
-    def note(self, terms: Terms, judged: Judged, thread: int, incarnation: int) -> None:
+    def note(self, options: ApplyOptions, judged: Judged, thread: int, incarnation: int) -> None:
         """Note what became of a gradient that was offered by a thread in an incarnation."""
         receipt, serial = judged.receipt, judged.serial
         kept = receipt.status in _KEPT or receipt.first_status in _KEPT
@@ -61,16 +61,16 @@ class Losses:
             if late is None:
                 for other in [other for other in list(self._unnamed) if other < judged.settled]:
                     self._unnamed.pop(other, None)
-            if terms.worker is not None and terms.sequence is not None:
-                serials = {terms.sequence: serial} if kept else {}
+            if options.worker is not None and options.sequence is not None:
+                serials = {options.sequence: serial} if kept else {}
                 if late is None:
-                    _add(self._accepted, terms.worker, serials, thread)
-                    accepted = self._accepted[terms.worker].serials
+                    _add(self._accepted, options.worker, serials, thread)
+                    accepted = self._accepted[options.worker].serials
                     before = dict(accepted)
                     for sequence in before.keys() - _undelivered(before, judged.marks, judged.settled):
                         accepted.pop(sequence, None)
                 else:
-                    self._lose(terms.worker, serials, thread, incarnation, late)
+                    self._lose(options.worker, serials, thread, incarnation, late)
             elif receipt.status in _KEPT:
                 if late is None:
                     self._unnamed[serial] = self._unnamed.get(serial, 0) + 1

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from gradquorum.core.errors import ClosedError, GradQuorumError, UnavailableError
 from gradquorum.core.inputs.validation import CheckedGradient
-from gradquorum.core.rounds.records import Terms
+from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.system.threads import Daemon
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.futures import SteadyFuture
@@ -53,12 +53,12 @@ class SubmittingTarget:
         self._thread = Daemon(self._run, "submit")
         self._thread.start()
 
-    def apply_plain(self, indices: Any, values: Any, terms: Terms) -> None:
+    def apply_plain(self, indices: Any, values: Any, options: ApplyOptions) -> None:
         """Leave the checks to the accumulator."""
 
-    def apply(self, gradients: CheckedGradient, terms: Terms) -> PendingApply:
+    def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> PendingApply:
         """Queue a gradient; wait only while there are too many."""
-        prepared = self._sender.prepare(gradients, terms, keep=not terms.lend)  # in the time of who submits
+        prepared = self._sender.prepare(gradients, options, keep=not options.lend)  # in the time of who submits
         future = PendingApply()
         future.set_running_or_notify_cancel()
         submitted = _Submitted(prepared, threading.get_ident(), future)
@@ -101,7 +101,7 @@ class SubmittingTarget:
     def _send(self, batch: list[_Submitted]) -> tuple[list[_Submitted], int, Any, list[Any]]:
         """Send gradients in one call; None in its place if that could not be done. Return the calls to shards, too."""
         seen, call, held = self._client.incarnation, None, list[Any]()
-        workers = [one.prepared.terms.worker for one in batch]
+        workers = [one.prepared.options.worker for one in batch]
         if any(self._client.losses.owes(worker) for worker in workers):
             return batch, seen, None, held  # one after the other, they hear what is lost before anything newer counts
         with contextlib.suppress(Exception):  # one after the other they will be told apart
@@ -128,18 +128,18 @@ class SubmittingTarget:
                 if not self._sender.may_be_judged(held):
                     call = None
         for i, one in enumerate(batch):
-            terms = one.prepared.terms
+            options = one.prepared.options
             try:
-                if unsaved is not None and terms.sequence is None:
+                if unsaved is not None and options.sequence is None:
                     raise unsaved
-                if answers is None and terms.sequence is None and call is not None:
+                if answers is None and options.sequence is None and call is not None:
                     self._client.resume(seen)
                     raise _unknown()
                 answer: Any = answers if answers is None or type(answers) is Void else answers[i]
                 if answer is None or type(answer) is Void:
-                    receipt = self._sender.insist(self._sender.renewed(one.prepared), one.thread)
+                    receipt = self._sender.call_with_retry(self._sender.renewed(one.prepared), one.thread)
                 else:
-                    receipt = self._sender.receipt(terms, answer, one.thread, seen)
+                    receipt = self._sender.receipt(options, answer, one.thread, seen)
             except BaseException as error:
                 self._end(one.future.set_exception, error)
             else:

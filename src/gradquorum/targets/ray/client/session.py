@@ -215,9 +215,9 @@ class Client:
     def ask(self, number: int, what: str, *arguments: Any) -> Any:
         """Make a call about a handle, again if a round was void meanwhile, and return the answer."""
         ask = self.coordinator.ask.remote
-        return self.insist(lambda seen: ask(self.token, seen, number, what, *arguments), once=what in _ONCE)
+        return self.call_with_retry(lambda seen: ask(self.token, seen, number, what, *arguments), once=what in _ONCE)
 
-    def insist(
+    def call_with_retry(
         self, call: Callable[[int], Any], on_void: Callable[[], None] | None = None, *, once: bool = False
     ) -> Any:
         """Make a call with the incarnation as argument until it is answered in that one.
@@ -307,7 +307,7 @@ class Client:
         with self._lock:
             self._joined.discard(worker)
         leave = self.coordinator.leave.remote
-        self.insist(lambda seen: leave(self.token, seen, worker))
+        self.call_with_retry(lambda seen: leave(self.token, seen, worker))
 
     # Incarnations
 
@@ -377,8 +377,8 @@ class Client:
         while True:
             if self._ray.wait([self._stay], timeout=0)[0]:
                 self._stay = self._new_stay()
-            terms = self.token, seen, [self._stay], tuple(self._open), tuple(self._joined), tuple(asked)
-            resumed: Resumed = self.get(self.coordinator.resume.remote(*terms), timeout=_BACK_SECONDS)
+            options = self.token, seen, [self._stay], tuple(self._open), tuple(self._joined), tuple(asked)
+            resumed: Resumed = self.get(self.coordinator.resume.remote(*options), timeout=_BACK_SECONDS)
             # A call that is over was made to the coordinator before its restart: now it does not watch this process.
             if not self._ray.wait([self._stay], timeout=0)[0]:
                 return resumed

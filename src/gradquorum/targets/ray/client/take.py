@@ -36,7 +36,7 @@ class _Request:
         self._timeouts = timeouts(timeout)
         self._exact = exact
 
-    def terms(self) -> tuple[int, float | None, bool]:
+    def options(self) -> tuple[int, float | None, bool]:
         """Return the terms of the next attempt."""
         return self.num_required, next(self._timeouts), self._exact
 
@@ -104,7 +104,7 @@ class Taker:
 
     def _send(self, method: Any, seen: int, take: int, request: _Request) -> Any:
         """Return a call of a method of the coordinator that puts a take in the queue."""
-        return method.remote(self._client.token, seen, self._number, take, *request.terms())
+        return method.remote(self._client.token, seen, self._number, take, *request.options())
 
     def _receive(
         self,
@@ -256,7 +256,7 @@ class Taker:
     def _queue(self, take: int, request: _Request) -> None:
         """Put a take in the queue."""
         client = self._client
-        client.insist(lambda seen: self._send(client.coordinator.enqueue, seen, take, request))
+        client.call_with_retry(lambda seen: self._send(client.coordinator.enqueue, seen, take, request))
 
     def _withdraw(self, take: int) -> bool:
         """Take a take out of the queue; False if it has been decided already."""

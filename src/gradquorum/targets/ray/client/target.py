@@ -18,7 +18,7 @@ from gradquorum.core.inputs.specs import DenseSpec, RoundSpec
 from gradquorum.core.inputs.staleness import to_words
 from gradquorum.core.inputs.validation import CheckedGradient, plain_sparse
 from gradquorum.core.rounds.arrivals import ArrivalReport
-from gradquorum.core.rounds.records import Merged, Terms
+from gradquorum.core.rounds.records import ApplyOptions, Merged
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.interface import AbstractTarget
 from gradquorum.targets.ray.client.apply import Sender
@@ -95,20 +95,20 @@ class RayTarget(AbstractTarget):
 
     # Applies
 
-    def apply(self, gradients: CheckedGradient, terms: Terms) -> ApplyReceipt:
+    def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
         if self._closed:
             for gradient in gradients:
                 if gradient.late_error is not None:  # as everywhere, what is wrong in itself is said first
                     raise InvalidArgumentError(gradient.late_error)
         self._check_open()
-        return self._sender.apply(gradients, terms)
+        return self._sender.apply(gradients, options)
 
-    def apply_plain(self, indices: Any, values: Any, terms: Terms) -> ApplyReceipt | None:
+    def apply_plain(self, indices: Any, values: Any, options: ApplyOptions) -> ApplyReceipt | None:
         member = self._members[0]
         if self._closed or len(self._members) > 1 or isinstance(member, DenseSpec):
             return None
         gradient = plain_sparse(member, indices, values)
-        return None if gradient is None else self.apply((gradient,), terms)
+        return None if gradient is None else self.apply((gradient,), options)
 
     # Takes
 
@@ -171,7 +171,7 @@ class RayTarget(AbstractTarget):
             return client.coordinator.ask.remote(client.token, seen, self._number, "wait_published", step, next(left))
 
         # With reports of losses: else the step might never come, as it waits for what is lost.
-        published: int = client.insist(call, on_void=self._report)
+        published: int = client.call_with_retry(call, on_void=self._report)
         return published
 
     def join(self, worker: int | str) -> bool:

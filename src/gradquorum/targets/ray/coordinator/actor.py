@@ -14,7 +14,7 @@ from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import monotonic
-from gradquorum.targets.futures import settle
+from gradquorum.targets.futures import reclaim_abandoned
 from gradquorum.targets.ray.cluster import make_shards
 from gradquorum.targets.ray.coordinator.apply import Offers
 from gradquorum.targets.ray.coordinator.checkpoints import Disk
@@ -198,7 +198,7 @@ class Coordinator:
         for handle in session.handles.values():
             if not handle.closed:
                 round_.close(handle)
-        settle(round_)
+        reclaim_abandoned(round_)
         self._leases.lose(session)
         self.life.forget_session(session.token)
         self.life.flush()
@@ -261,20 +261,20 @@ class Coordinator:
     # Takes
 
     @_answered
-    async def take(self, token: bytes, incarnation: int, number: int, take: int, *terms: Any) -> Any:
+    async def take(self, token: bytes, incarnation: int, number: int, take: int, *options: Any) -> Any:
         found = self._get(token, incarnation, number)
         if found is None:
             return self.life.void()
-        self._takes.enqueue(*found, take, *terms)
+        self._takes.enqueue(*found, take, *options)
         return await self._takes.wait(token, take)
 
     @_answered
-    async def enqueue(self, token: bytes, incarnation: int, number: int, take: int, *terms: Any) -> Void | None:
+    async def enqueue(self, token: bytes, incarnation: int, number: int, take: int, *options: Any) -> Void | None:
         """Put a take in the queue, for `await_take`."""
         found = self._get(token, incarnation, number)
         if found is None:
             return self.life.void()
-        self._takes.enqueue(*found, take, *terms)
+        self._takes.enqueue(*found, take, *options)
         return None
 
     @_answered

@@ -7,7 +7,7 @@ from typing import Any
 
 from gradquorum.core.errors import CancelledError, GradQuorumError
 from gradquorum.core.host.host import RoundHost
-from gradquorum.core.rounds.records import Terms
+from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt
@@ -81,22 +81,22 @@ class Offers:
 
     async def _judge(self, session: Session, handle: Handle, offer: Offer) -> tuple[Judged | Failure | Void, int]:
         """Judge a gradient; return the answer, and the version of the round that has it."""
-        life, host, terms, incarnation = self._life, self._life.host, offer.terms, self._life.incarnation
+        life, host, options, incarnation = self._life, self._life.host, offer.options, self._life.incarnation
         parts: Any = offer.parts  # to the host gradients like any others, to be put in order by our reducers
         lease = life.shards.offered(offer.key, offer.shards)
         serial, number = host.round.serial, offer.key[1]
         try:
             if number in session.given_up:
                 raise CancelledError("apply was cancelled")
-            if terms.worker is not None:
-                self._leases.join(session, terms.worker)
+            if options.worker is not None:
+                self._leases.join(session, options.worker)
             if self._may_wait:
-                deadline = session.waiting[number] = Deadline(terms.timeout)
-                applied = await life.in_thread(_apply, host, handle, parts, terms, deadline)
+                deadline = session.waiting[number] = Deadline(options.timeout)
+                applied = await life.in_thread(_apply, host, handle, parts, options, deadline)
                 if type(applied) is Void:
                     return applied, _NO_VERSION
             else:
-                applied = _apply(host, handle, parts, terms, None)
+                applied = _apply(host, handle, parts, options, None)
         except (GradQuorumError, MemoryError) as error:
             return Failure(error), _NO_VERSION
         finally:
@@ -105,11 +105,11 @@ class Offers:
         receipt, version = applied
         if incarnation != life.incarnation:  # the round has been emptied: it does not say any more what was delivered
             return Judged(receipt, serial, 0, None), version
-        marks = None if terms.worker is None else life.ground.known(terms.worker)
+        marks = None if options.worker is None else life.ground.known(options.worker)
         return Judged(receipt, serial, life.ground.known_serial(host.round.oldest_serial), marks), version
 
 
 def _apply(
-    host: RoundHost, handle: Handle, parts: Any, terms: Terms, deadline: Deadline | None
+    host: RoundHost, handle: Handle, parts: Any, options: ApplyOptions, deadline: Deadline | None
 ) -> tuple[ApplyReceipt, int]:
-    return host.apply(handle, parts, terms, deadline), host.round.version
+    return host.apply(handle, parts, options, deadline), host.round.version

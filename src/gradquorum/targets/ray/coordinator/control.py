@@ -24,7 +24,7 @@ class Answers:
         self._leases = leases
 
     async def figures(self, session: Session, handle: Handle) -> Any:
-        return self._life.host.round.figures()
+        return self._life.host.round.wait_stats()
 
     async def num_accumulated(self, session: Session, handle: Handle) -> int:
         return self._life.host.round.num_accumulated(handle)

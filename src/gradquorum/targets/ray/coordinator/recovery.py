@@ -218,9 +218,9 @@ class Incarnations:
 
     async def _all(self, method: str, *arguments: Any) -> list[Any]:
         """Make a call to all shards, again and again to those that are being restarted."""
-        return list(await asyncio.gather(*[self._insist(actor, method, *arguments) for actor in self._actors]))
+        return list(await asyncio.gather(*[self._call_with_retry(actor, method, *arguments) for actor in self._actors]))
 
-    async def _insist(self, actor: Any, method: str, *arguments: Any) -> Any:
+    async def _call_with_retry(self, actor: Any, method: str, *arguments: Any) -> Any:
         from ray.exceptions import RayActorError
 
         while True:

@@ -9,7 +9,7 @@ from typing import Any
 
 from gradquorum.core.rounds.waiters import Handle, Ticket
 from gradquorum.core.system.clock import Deadline
-from gradquorum.targets.futures import settle
+from gradquorum.targets.futures import reclaim_abandoned
 from gradquorum.targets.ray.coordinator.recovery import Incarnations
 from gradquorum.targets.ray.coordinator.sessions import Session, Take
 from gradquorum.targets.ray.protocol.messages import Detached, Void
@@ -72,7 +72,7 @@ class TakeQueue:
         except BaseException:
             session.takes.pop(number, None)
             host.round.abandoned.append(ticket)
-            settle(host.round)
+            reclaim_abandoned(host.round)
             raise
         return Detached(tuple(merged.members), merged.num_gradients, merged.step, merged.workers, merged.left_out)
 
@@ -142,7 +142,7 @@ class TakeQueue:
         if take.delivered and not self._life.ground.unsettle((token, number)):
             return False
         self._life.host.round.abandoned.append(take.ticket)
-        settle(self._life.host.round)
+        reclaim_abandoned(self._life.host.round)
         take.withdrawn = True
         take.decided.set()
         return not take.delivered or await self._life.record() or self._life.void()

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from gradquorum.core.engine.partition import values_at
 from gradquorum.core.rounds.dedup import Marks
-from gradquorum.core.rounds.records import Terms
+from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.values.receipts import STATUSES, ApplyReceipt
 from gradquorum.targets.codec import from_text, from_worker, to_text, to_worker
 from gradquorum.targets.ray.protocol.messages import (
@@ -27,10 +27,10 @@ from gradquorum.targets.ray.protocol.messages import (
     OfferedContent,
     OfferedPart,
     Part,
+    PartMetadata,
     Plan,
     Prepared,
     Rows,
-    Told,
     Void,
 )
 
@@ -40,8 +40,8 @@ _INT64 = np.dtype(np.int64)
 _CODES = {status: code for code, status in enumerate(STATUSES)}
 
 
-class _Told(NamedTuple):
-    """A `Told`, as it travels."""
+class _PartMetadata(NamedTuple):
+    """A `PartMetadata`, as it travels."""
 
     shards: tuple[int, ...]
     num_bytes: int
@@ -51,7 +51,7 @@ class _Told(NamedTuple):
 
 
 class _Offer(NamedTuple):
-    """The number of a gradient, who holds it, its `Terms`, and what is told of each member."""
+    """The number of a gradient, who holds it, its `ApplyOptions`, and what is told of each member."""
 
     number: int
     shards: tuple[int, ...]
@@ -61,7 +61,7 @@ class _Offer(NamedTuple):
     weight: float
     lend: bool
     timeout: float | None
-    told: list[_Told]
+    told: list[_PartMetadata]
 
 
 class _Judged(NamedTuple):
@@ -99,15 +99,15 @@ def pack_offers(prepared: Sequence[Prepared]) -> bytes:
 
 
 def _offer(prepared: Prepared) -> _Offer:
-    terms = prepared.terms
-    worker = None if terms.worker is None else to_worker(terms.worker)
-    plain = terms.local_step, worker, terms.sequence, terms.weight, terms.lend, terms.timeout
+    options = prepared.options
+    worker = None if options.worker is None else to_worker(options.worker)
+    plain = options.local_step, worker, options.sequence, options.weight, options.lend, options.timeout
     return _Offer(prepared.number, tuple(prepared.parts), *plain, [_told(told) for told in prepared.told])
 
 
-def _told(told: Told) -> _Told:
+def _told(told: PartMetadata) -> _PartMetadata:
     late_error = None if told.late_error is None else to_text(told.late_error)
-    return _Told(told.shards, told.num_bytes, told.finite, late_error, told.row_shape)
+    return _PartMetadata(told.shards, told.num_bytes, told.finite, late_error, told.row_shape)
 
 
 def unpack_offers(session: bytes, data: bytes) -> list[Offer]:
@@ -120,8 +120,8 @@ def unpack_offers(session: bytes, data: bytes) -> list[Offer]:
         for where, num_bytes, finite, late_error, row_shape in one.told:
             content = OfferedContent(key, where, num_bytes, finite, row_shape, offered)
             parts.append(OfferedPart(content, False, None if late_error is None else from_text(late_error), row_shape))
-        terms = Terms(one.local_step, worker, one.sequence, one.weight, one.lend, one.timeout)
-        offers.append(Offer(key, one.shards, tuple(parts), terms))
+        options = ApplyOptions(one.local_step, worker, one.sequence, one.weight, one.lend, one.timeout)
+        offers.append(Offer(key, one.shards, tuple(parts), options))
     return offers
 
 

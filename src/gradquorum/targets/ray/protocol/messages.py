@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from gradquorum.core.rounds.dedup import Marks
 from gradquorum.core.rounds.membership import Worker
-from gradquorum.core.rounds.records import Terms
+from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt
 
@@ -42,7 +42,7 @@ class Part(NamedTuple):
     """All export bytes. Sparse: `PackedRows.memory`, or the ids and the values; dense: the values. None of nothing."""
 
 
-class Told(NamedTuple):
+class PartMetadata(NamedTuple):
     """What the coordinator is told of one member of a gradient."""
 
     shards: tuple[int, ...]
@@ -58,8 +58,8 @@ class Prepared(NamedTuple):
 
     number: int
     """Of its key."""
-    told: tuple[Told, ...]
-    terms: Terms
+    told: tuple[PartMetadata, ...]
+    options: ApplyOptions
     parts: Mapping[int, Mapping[int, Part]]
     """By shard and member."""
     deadline: Deadline | None = None
@@ -95,7 +95,7 @@ class Offer(NamedTuple):
     shards: tuple[int, ...]
     """Those that hold any of it."""
     parts: tuple[OfferedPart, ...]
-    terms: Terms
+    options: ApplyOptions
 
 
 class Entry(NamedTuple):
