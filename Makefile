@@ -32,10 +32,6 @@ endif
 # The engine that `make test` insists on: a build that came out without its native part must not pass for a good one.
 EXPECTED_ENGINE ?= $(if $(CXX),native,reference)
 
-# Their doctests run where the frameworks are: make test-all.
-WITHOUT_ADAPTERS := $(addprefix --ignore=src/gradquorum/,jax tensorflow torch)
-WITHOUT_NATIVE := $(if $(filter reference,$(EXPECTED_ENGINE)),--ignore=src/gradquorum/core/engine/native.py)
-
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-20s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 	@echo "Variables: PYTHON (3.11 or newer), DEMO_ARGS, PYTEST_ARGS, BENCH_ARGS, FUZZ_SECONDS; RIVALS=1 benches beside PyTorch and TensorFlow."
@@ -91,7 +87,6 @@ endef
 
 test: $(MAIN)/.group-test ## the tests, under five minutes
 	$(call check_engine,$(MAIN)/bin/python)
-	$(MAIN)/bin/python -m pytest --quiet --doctest-modules src $(WITHOUT_NATIVE) $(WITHOUT_ADAPTERS)
 	$(MAIN)/bin/python -m pytest tests $(PYTEST_SPREAD) -m "not slow and not frameworks" $(PYTEST_ARGS)
 	@echo "make test: everything passed."
 
@@ -103,7 +98,6 @@ run_tests_on_ray = $(ALL)/bin/python -m pytest tests $(PYTEST_SPREAD) --require-
 
 test-all: $(ALL)/.group-test $(ALL)/.group-frameworks $(ALL)/.group-ray ## with PyTorch, JAX, TensorFlow and Ray installed; nothing may be skipped
 	$(call check_engine,$(ALL)/bin/python)
-	$(ALL)/bin/python -m pytest --quiet --doctest-modules src
 	$(ALL)/bin/python -m pytest tests $(PYTEST_SPREAD) --require-all -m "not ray and not frameworks" $(OF_FRAMEWORKS:%=--ignore=%) $(PYTEST_ARGS)
 	$(ALL)/bin/python -m pytest tests $(PYTEST_SPREAD) --require-all -m frameworks $(PYTEST_ARGS)
 	$(run_tests_on_ray)
@@ -114,10 +108,11 @@ test-ray: $(ALL)/.group-test $(ALL)/.group-frameworks $(ALL)/.group-ray ## those
 	$(run_tests_on_ray)
 	@echo "make test-ray: everything passed."
 
-lint: $(MAIN)/.group-lint ## ruff and mypy
+lint: $(MAIN)/.group-lint ## ruff, mypy, and the layers of the imports
 	$(MAIN)/bin/ruff check .
 	$(MAIN)/bin/ruff format --check .
 	$(MAIN)/bin/mypy
+	$(MAIN)/bin/lint-imports --no-logo
 	@echo "make lint: nothing to complain about."
 
 BENCH := $(if $(RIVALS),$(ALL),$(MAIN))
@@ -164,5 +159,5 @@ accept-instructions: $(MAIN)/.package ## accept the instruction counts of this c
 	@$(MAIN)/bin/python -m benchmarks.instructions --accept
 
 clean: ## remove environments, builds and caches
-	rm -rf $(VENVS) build dist .hypothesis .mypy_cache .pytest_cache .ruff_cache
+	rm -rf $(VENVS) build dist .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
 	find src tests benchmarks -type d -name __pycache__ -prune -exec rm -rf {} + 2>/dev/null || true

@@ -83,6 +83,7 @@ __all__ = [
 ]
 
 _legacy_names.install_aliases()
+_legacy_names.set_public_module(__name__, map(globals().get, __all__))
 
 
 def __dir__() -> list[str]:
@@ -99,10 +100,12 @@ if not TYPE_CHECKING:  # else every misspelt name would be an Any
         if name == "Server":
             from gradquorum.api.server import Server
 
+            _legacy_names.set_public_module(__name__, [Server])
             return Server
         if name == "shared_table":
             from gradquorum.tables.shared import shared_table
 
+            _legacy_names.set_public_module(__name__, [shared_table])
             return shared_table
         if name in _MODULES or name in _legacy_names.MOVED or name == "tables":
             import importlib

@@ -61,7 +61,11 @@ def can_unpickle(source):
 
 def test_nothing_in_the_package_can_unpickle():
     sources = {path.relative_to(PACKAGE).as_posix(): path.read_text("utf-8") for path in PACKAGE.rglob("*.py")}
-    assert {"checkpoint.py", "targets/process/link.py", "targets/ray/wire.py"} <= sources.keys()
+    assert {
+        "core/checkpoint/files.py",
+        "targets/process/server/connection.py",
+        "targets/ray/protocol/codec.py",
+    } <= sources.keys()
     assert [name for name, source in sources.items() if can_unpickle(source)] == []
 
 

@@ -64,6 +64,7 @@ def still_works(old, new):
         return False
     if "positional" not in old:
         return True
+    old, new = _without_variadic_names(old), _without_variadic_names(new)
     before, now = old["positional"] + old["keyword"], new["positional"] + new["keyword"]
     added = [text for text in now if text not in before]
     return (
@@ -71,6 +72,11 @@ def still_works(old, new):
         and all(text in now for text in before)
         and all("=" in text or text.startswith("*") for text in added)
     )
+
+
+def _without_variadic_names(described):
+    """No call can name `*arguments` or `**options`."""
+    return {key: [re.sub(r"^(\*+)\w+", r"\1", text) for text in described[key]] for key in ("positional", "keyword")}
 
 
 def flags():

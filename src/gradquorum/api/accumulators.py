@@ -113,10 +113,7 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
             TensorFlow's `SparseAccumulatorTakeGradient` and `AccumulatorTakeGradient`. Unlike there, ids always come
             back ascending and unique, and the call that completes the quorum decides what is taken.
         """
-        number = self._check_take(num_required, exact)
-        if timeout is not None:
-            timeout = check_timeout(timeout)
-        return self._target.take(number, timeout, exact, self._build)
+        return self._take(num_required, timeout, exact)
 
     async def take_grad_async(
         self, num_required: int, name: str | None = None, *, timeout: float | None = None, exact: bool = False

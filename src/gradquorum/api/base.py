@@ -25,6 +25,7 @@ from gradquorum.core.errors import (
     UnavailableError,
     level_of_caller,
 )
+from gradquorum.core.host import control
 from gradquorum.core.inputs.arguments import (
     check_count,
     check_flag,
@@ -192,8 +193,6 @@ class AbstractAccumulator(ABC, Generic[R]):
         return self._target.submit_take(self._check_take(num_required, False), None, False, build)
 
     def _check_take(self, num_required: Any, exact: bool) -> int:
-        if type(num_required) is int and 1 <= num_required <= MAX_INT64 and exact is False:
-            return num_required
         number = as_integer("num_required", num_required)
         exact = check_flag("exact", exact)
         if number < 1:
@@ -218,14 +217,14 @@ class AbstractAccumulator(ABC, Generic[R]):
         try:
             # Whoever updated last may have stopped, or saved the round, before the end of the body: without this the
             # workers would wait for that step for ever.
-            step = self._target.global_step
-            if self._target.published_step < step and not self._target.num_undelivered:
-                self._target.publish(step, only_raise=True)
+            step = self.global_step
+            if self.published_step < step and not self.num_undelivered:
+                self._target.control(control.Publish(step, only_raise=True))
             for _ in rounds:
                 result, step = self._take_with_step(num_required, timeout)
                 yield result
                 del result  # the caller's from here on
-                self._target.publish(step + 1, only_raise=True)
+                self._target.control(control.Publish(step + 1, only_raise=True))
         except CancelledError:
             return
         except ClosedError:
@@ -258,12 +257,12 @@ class AbstractAccumulator(ABC, Generic[R]):
         Raises:
             ClosedError: this handle is closed.
         """
-        return self._target.num_accumulated()
+        return self._target.control(control.NumAccumulated())
 
     @property
     def global_step(self) -> int:
         """The round's step. It is ahead of `published_step` while a taker updates the parameters."""
-        return self._target.global_step
+        return self._target.control(control.GlobalStep())
 
     def set_global_step(self, new_global_step: int, name: str | None = None) -> None:
         """Set the round's step. Accumulated gradients stay, and nothing is published.
@@ -279,14 +278,14 @@ class AbstractAccumulator(ABC, Generic[R]):
             ClosedError: this handle is closed.
         """
         step = as_integer("new_global_step", new_global_step)
-        before = self._target.set_global_step(step)
+        before = self._target.control(control.SetGlobalStep(step))
         if step < before:
             _logger.warning("%s: global_step was lowered from %d to %d", self._name, before, step)
 
     @property
     def published_step(self) -> int:
         """The step of the parameters that workers can read now, to be passed as `local_step`. 0 at first."""
-        return self._target.published_step
+        return self._target.control(control.PublishedStep())
 
     def publish(self, step: int | None = None) -> int:
         """Announce that the parameters of a step can be read, wake those waiting for them, and return the step.
@@ -298,7 +297,7 @@ class AbstractAccumulator(ABC, Generic[R]):
             InvalidArgumentError: `step` is not an int64. Nothing has changed.
             ClosedError: this handle is closed.
         """
-        return self._target.publish(None if step is None else as_integer("step", step))
+        return self._target.control(control.Publish(None if step is None else as_integer("step", step)))
 
     def wait_published(self, step: int, *, timeout: float | None = None) -> int:
         """Wait until the published step is at least `step`, and return the published step.
@@ -317,7 +316,7 @@ class AbstractAccumulator(ABC, Generic[R]):
     @property
     def num_workers(self) -> int:
         """The number of named workers that have joined and not left."""
-        return self._target.num_workers
+        return self._target.control(control.NumWorkers())
 
     def wait_for_workers(self, num_workers: int, *, timeout: float | None = None) -> int:
         """Wait until there are that many named workers, and return how many there are.
@@ -335,11 +334,11 @@ class AbstractAccumulator(ABC, Generic[R]):
             ClosedError: this handle is closed.
         """
         need, deadline, wait = check_count("num_workers", num_workers), Deadline(check_timeout(timeout)), LongWait()
-        self._target.num_accumulated()  # raises if this is closed
+        self.num_accumulated()  # raises if this is closed
         while True:
             try:
-                self._target.num_accumulated()
-                have = self._target.num_workers
+                self.num_accumulated()
+                have = self.num_workers
             except ClosedError:
                 raise CancelledError("wait_for_workers: the accumulator was closed") from None
             if have >= need:
@@ -354,12 +353,12 @@ class AbstractAccumulator(ABC, Generic[R]):
     @property
     def num_undelivered(self) -> int:
         """The number of rounds whose take was interrupted. The next takes get them, one each."""
-        return self._target.num_undelivered
+        return self._target.control(control.NumUndelivered())
 
     @property
     def num_deferred(self) -> int:
         """The number of late gradients that wait for the next round, with ``staleness=Defer()``."""
-        return self._target.num_deferred
+        return self._target.control(control.NumDeferred())
 
     def last_sequence(self, worker: int | str) -> int:
         """Return the highest sequence number of a worker that has been judged, or -1 if there is none.
@@ -370,7 +369,7 @@ class AbstractAccumulator(ABC, Generic[R]):
             InvalidDTypeError: `worker` is neither an int nor a str.
             ClosedError: this handle is closed.
         """
-        return self._target.last_sequence(check_worker(worker))
+        return self._target.control(control.LastSequence(check_worker(worker)))
 
     def discard(self) -> int:
         """Drop the gradients of the open round and those deferred to the next; return how many there were.
@@ -380,7 +379,7 @@ class AbstractAccumulator(ABC, Generic[R]):
         Raises:
             ClosedError: this handle is closed.
         """
-        return self._target.discard()
+        return self._target.control(control.Discard())
 
     # Public: checkpoints
 
@@ -473,7 +472,7 @@ class AbstractAccumulator(ABC, Generic[R]):
         """
         if num_rounds is not None:
             num_rounds = check_count("num_rounds", num_rounds, or_none=True)
-        self._target.observe(num_rounds)
+        self._target.control(control.ObserveArrivals(num_rounds))
 
     def arrivals(self) -> ArrivalReport:
         """Return, for each quorum, how long the recorded rounds would have waited and how many gradients came too late.
@@ -483,7 +482,7 @@ class AbstractAccumulator(ABC, Generic[R]):
         Raises:
             ClosedError: this handle is closed.
         """
-        return self._target.arrivals()
+        return self._target.control(control.ReportArrivals())
 
     def suggest_num_required(self, *, gain: float = 1.0) -> int:
         """Return the quorum N that would have given the most progress per second: ``N ** gain / mean_wait(N)``.
@@ -582,8 +581,8 @@ def spawning_key(address: str) -> bytes | None:
     Otherwise it stays here: nobody knows where a pickle ends up.
     """
     context = sys.modules.get("multiprocessing.context")
-    known = sys.modules.get("gradquorum.targets.process.protocol.address")
-    if context is None or known is None or context.get_spawning_popen() is None:
+    if context is None or context.get_spawning_popen() is None or address == "ray":
         return None
-    key: bytes | None = known.known_key(address)
-    return key
+    from gradquorum.targets.process.protocol.address import known_key
+
+    return known_key(address)

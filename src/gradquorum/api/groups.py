@@ -10,10 +10,10 @@ from gradquorum.api.accumulators import build_sparse
 from gradquorum.api.base import AbstractAccumulator, make_options
 from gradquorum.api.workers import GroupWorker
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.core.inputs.slices import check_slices
+from gradquorum.core.inputs.slices import check_group
 from gradquorum.core.inputs.specs import AbstractSpec, DenseSpec, RoundSpec, SparseSpec
 from gradquorum.core.inputs.staleness import Staleness
-from gradquorum.core.inputs.validation import CheckedDense, CheckedSparse, check_dense, check_step, empty_sparse
+from gradquorum.core.inputs.validation import check_step
 from gradquorum.core.rounds.records import Merged
 from gradquorum.core.values.gradients import GroupGradient
 from gradquorum.core.values.receipts import ApplyReceipt
@@ -122,29 +122,7 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
                 has changed for any member.
         """
         step = check_step(local_step)
-        return self._apply(self._check(gradients), step, worker, sequence, weight, copy, timeout)
-
-    def _check(self, gradients: Mapping[str, Any]) -> list[CheckedSparse | CheckedDense]:
-        if not isinstance(gradients, Mapping):
-            raise InvalidArgumentError(
-                f"gradients: expected a mapping, got {type(gradients).__name__}; a group takes a mapping by member"
-            )
-        unknown = [member for member in gradients if member not in self._spec.members]
-        if unknown:
-            raise InvalidArgumentError(f"gradients: expected members {list(self._spec.members)}, got {unknown[0]!r}")
-        left_out = gradients.untouched if isinstance(gradients, GroupGradient) else ()
-        checked: list[CheckedSparse | CheckedDense] = []
-        for member, spec in self._spec.members.items():
-            where = f"{member}: "
-            if member not in gradients or member in left_out:
-                checked.append(CheckedDense(None) if isinstance(spec, DenseSpec) else empty_sparse(spec))
-            elif gradients[member] is None:
-                raise InvalidArgumentError(f"{where}expected a gradient, got None; leave out a member that has none")
-            elif isinstance(spec, DenseSpec):
-                checked.append(check_dense(spec, where, gradients[member]))
-            else:
-                checked.append(check_slices(spec, where, gradients[member], None)[0])
-        return checked
+        return self._apply(check_group(self._spec.members, gradients), step, worker, sequence, weight, copy, timeout)
 
     def take(self, num_required: int, *, timeout: float | None = None, exact: bool = False) -> GroupGradient:
         """Wait until the round holds enough gradients, and return them combined into one, by member.

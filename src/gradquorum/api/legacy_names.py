@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import importlib
 import sys
+from collections.abc import Iterable
 from importlib.machinery import ModuleSpec
 from types import ModuleType
+from typing import Any
 
 MOVED = {
     "accumulator_base": ["api.accumulators"],
@@ -49,3 +51,13 @@ class _AliasImporter:
 def install_aliases() -> None:
     """Make the old modules importable. Ours comes first: an upgrade in place may have left their files behind."""
     sys.meta_path.insert(0, _AliasImporter())
+
+
+def set_public_module(package: str, things: Iterable[Any]) -> None:
+    """Let classes and functions name the package that exports them, in tracebacks and pickles, wherever they move.
+
+    Only for packages above the defining module: pickling by name needs the package to be loaded.
+    """
+    for thing in things:
+        if callable(thing):
+            thing.__module__ = package

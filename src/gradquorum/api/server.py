@@ -14,7 +14,7 @@ from gradquorum.core.errors import GradQuorumError, InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_count
 from gradquorum.core.inputs.specs import AbstractSpec, EngineName, Reduction, RoundSpec
 from gradquorum.core.inputs.staleness import Staleness
-from gradquorum.targets.interface import AbstractTarget
+from gradquorum.targets.interface import AbstractServer, AbstractTarget
 from gradquorum.targets.process.server.service import Service
 
 
@@ -41,7 +41,7 @@ class AccumulatorOptions(GroupOptions, total=False):
     reduction_type: Reduction
 
 
-class Server:
+class Server(AbstractServer):
     """Hosts accumulators and groups for other processes on this machine, which use `target=address, shared_name=...`.
 
     It serves from threads of this process until `close()`, the end of the ``with`` block or of the process. The rounds

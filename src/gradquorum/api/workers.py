@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, NoReturn, Self
+from typing import Any, NoReturn, Self, cast
 
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.core.errors import ClosedError, InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_worker
-from gradquorum.core.inputs.slices import check_slices
+from gradquorum.core.inputs.slices import check_group, check_slices
+from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.inputs.validation import CheckedGradient, check_dense, check_sparse
 from gradquorum.core.rounds.dedup import WINDOW
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
-
-if TYPE_CHECKING:
-    from gradquorum.api.accumulators import ConditionalAccumulator, SparseConditionalAccumulator
-    from gradquorum.api.groups import AccumulatorGroup
 
 _logger = logging.getLogger("gradquorum")
 
@@ -142,9 +139,9 @@ class SparseWorker(AbstractWorker):
 
     _offered_by = "apply_indexed_slices_grad"
 
-    def __init__(self, accumulator: SparseConditionalAccumulator, name: int | str) -> None:
+    def __init__(self, accumulator: AbstractAccumulator[Any], name: int | str) -> None:
         super().__init__(accumulator, name)
-        self._member = accumulator._member
+        self._member = cast(SparseSpec, accumulator._spec.members[""])
 
     def apply_grad(
         self,
@@ -192,9 +189,9 @@ class DenseWorker(AbstractWorker):
 
     _offered_by = "apply_grad"
 
-    def __init__(self, accumulator: ConditionalAccumulator, name: int | str) -> None:
+    def __init__(self, accumulator: AbstractAccumulator[Any], name: int | str) -> None:
         super().__init__(accumulator, name)
-        self._member = accumulator._member
+        self._member = cast(DenseSpec, accumulator._spec.members[""])
 
     def apply_grad(
         self, grad: Any, *, weight: float = 1.0, copy: bool = True, timeout: float | None = None
@@ -208,15 +205,15 @@ class GroupWorker(AbstractWorker):
 
     _offered_by = "apply"
 
-    def __init__(self, group: AccumulatorGroup, name: int | str) -> None:
+    def __init__(self, group: AbstractAccumulator[Any], name: int | str) -> None:
         super().__init__(group, name)
-        self._group = group
+        self._members = group._spec.members
 
     def apply(
         self, gradients: Mapping[str, Any], *, weight: float = 1.0, copy: bool = True, timeout: float | None = None
     ) -> ApplyReceipt:
         """Offer a gradient with a part for each member, computed on the parameters of `step`."""
-        return self._judged(self._offer(self._group._check(gradients), weight, copy, timeout))
+        return self._judged(self._offer(check_group(self._members, gradients), weight, copy, timeout))
 
 
 def offer(accumulator: Any, gradient: Any, options: Mapping[str, Any]) -> ApplyReceipt:

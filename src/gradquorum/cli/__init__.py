@@ -6,11 +6,12 @@ Only this package imports click and rich (extra `cli`); the library does without
 from __future__ import annotations
 
 import io
-import os
 import sys
 from collections.abc import Sequence
 
-__all__ = ["drop_output", "main"]
+from gradquorum.cli.output import drop_output
+
+__all__ = ["main"]
 
 _INTERRUPTED = 130  # what shells expect of a program that Ctrl-C ended: 128 + SIGINT
 
@@ -34,12 +35,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except BrokenPipeError:
         drop_output()
         return 1
-
-
-def drop_output() -> None:
-    """Print nothing from here on, as nobody reads it any more; the interpreter would fail to flush it at its end."""
-    with open(os.devnull, "w") as nowhere:
-        os.dup2(nowhere.fileno(), sys.stdout.fileno())
 
 
 def _run(words: list[str]) -> int:

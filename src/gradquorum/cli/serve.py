@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from gradquorum.cli import drop_output
+from gradquorum.cli.output import drop_output
 from gradquorum.core.errors import GradQuorumError
 
 _MAX_KEY_BYTES = 4096

@@ -4,8 +4,6 @@ Numbers that a program may want to act on are attributes. They survive pickling,
 processes.
 """
 
-from __future__ import annotations
-
 import concurrent.futures
 import sys
 from typing import ClassVar

@@ -8,7 +8,7 @@ from typing import Any
 
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError
 from gradquorum.core.inputs.specs import RoundSpec
-from gradquorum.targets.interface import PRIVATE, AbstractTarget
+from gradquorum.targets.interface import PRIVATE, AbstractServer, AbstractTarget
 from gradquorum.targets.local import attach_local, open_local
 
 _default: str | None = None
@@ -64,10 +64,11 @@ def open_shared(target: object, shared_name: str | None, spec: RoundSpec | None,
 
     With ``create=False`` it only attaches, and raises `ClosedError` if the round is not there.
     """
+    from gradquorum.targets.ray.options import Target
+
     if shared_name is None:
         shared_name = f"{PRIVATE}{os.urandom(16).hex()}"
-    on_ray = sys.modules.get("gradquorum.targets.ray.options")
-    if (isinstance(target, str) and target == "ray") or (on_ray is not None and isinstance(target, on_ray.Target)):
+    if isinstance(target, Target) or (isinstance(target, str) and target == "ray"):
         from gradquorum.targets.ray.client.target import open_on_ray
 
         return open_on_ray(target, shared_name, spec, create)
@@ -79,8 +80,7 @@ def open_shared(target: object, shared_name: str | None, spec: RoundSpec | None,
         from gradquorum.targets.process.client.target import open_remote
 
         return open_remote(target, shared_name, spec, create)
-    server = sys.modules.get("gradquorum.api.server")
-    if server is not None and isinstance(target, server.Server):
+    if isinstance(target, AbstractServer):
         return target._open(spec, shared_name)
     is_name = isinstance(target, str) and target
     hint = f" (for a socket in this folder write {os.path.join(os.curdir, str(target))!r})" if is_name else ""

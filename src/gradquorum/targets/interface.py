@@ -9,8 +9,9 @@ from typing import Any, TypeVar
 
 from numpy.typing import NDArray
 
+from gradquorum.core.host.control import Operation
+from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.inputs.validation import CheckedGradient
-from gradquorum.core.rounds.arrivals import ArrivalReport
 from gradquorum.core.rounds.records import ApplyOptions, Merged
 from gradquorum.core.values.receipts import ApplyReceipt
 
@@ -62,26 +63,12 @@ class AbstractTarget(ABC):
         """Do the same as `take` without blocking; the round is delivered when the future is done."""
 
     @abstractmethod
-    def num_accumulated(self) -> int: ...
-
-    @property
-    @abstractmethod
-    def global_step(self) -> int: ...
+    def control(self, operation: Operation[T]) -> T:
+        """Run a control operation on the round, and return its result."""
 
     @abstractmethod
-    def set_global_step(self, step: int) -> int:
-        """Set the step and return the one before."""
-
-    @property
-    @abstractmethod
-    def published_step(self) -> int: ...
-
-    @abstractmethod
-    def publish(self, step: int | None, *, only_raise: bool = False) -> int:
-        """Publish a step and return the published one; with `only_raise`, none below that or above the round's."""
-
-    @abstractmethod
-    def wait_published(self, step: int, timeout: float | None) -> int: ...
+    def wait_published(self, step: int, timeout: float | None) -> int:
+        """Wait until the published step is at least `step`, and return it."""
 
     @abstractmethod
     def join(self, worker: int | str) -> bool:
@@ -89,25 +76,6 @@ class AbstractTarget(ABC):
 
     @abstractmethod
     def leave(self, worker: int | str) -> None: ...
-
-    @abstractmethod
-    def last_sequence(self, worker: int | str) -> int: ...
-
-    @abstractmethod
-    def num_accepted(self, worker: int | str) -> int:
-        """Return how many gradients of a worker the open round holds."""
-
-    @property
-    @abstractmethod
-    def num_workers(self) -> int: ...
-
-    @property
-    @abstractmethod
-    def num_undelivered(self) -> int: ...
-
-    @property
-    @abstractmethod
-    def num_deferred(self) -> int: ...
 
     @abstractmethod
     def state(self) -> dict[str, NDArray[Any]]:
@@ -118,20 +86,17 @@ class AbstractTarget(ABC):
         """Put what `state` returned in the place of what the round holds, which must be no gradient."""
 
     @abstractmethod
-    def observe(self, num_rounds: int | None) -> None:
-        """Record the arrival times of so many rounds from now on, anew; None for none."""
-
-    @abstractmethod
-    def arrivals(self) -> ArrivalReport:
-        """Return the report on the rounds recorded."""
-
-    @abstractmethod
-    def discard(self) -> int: ...
-
-    @abstractmethod
     def close(self, for_all: bool) -> int: ...
 
     @property
     @abstractmethod
     def closed(self) -> bool:
         """Whether this handle is closed; never raises."""
+
+
+class AbstractServer(ABC):
+    """A server of this process: as `target=`, it gives handles that do not go through its socket."""
+
+    @abstractmethod
+    def _open(self, spec: RoundSpec | None, shared_name: str) -> AbstractTarget:
+        """Create a round or attach to the one of that name; without a spec, to whatever it is."""

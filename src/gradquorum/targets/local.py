@@ -13,10 +13,10 @@ from typing import Any, TypeVar
 from numpy.typing import NDArray
 
 from gradquorum.core.errors import ClosedError, InvalidArgumentError
+from gradquorum.core.host.control import Operation
 from gradquorum.core.host.host import RoundHost
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.inputs.validation import CheckedGradient
-from gradquorum.core.rounds.arrivals import ArrivalReport, arrival_report
 from gradquorum.core.rounds.records import ApplyOptions, Merged
 from gradquorum.core.rounds.round import Round
 from gradquorum.core.rounds.waiters import Handle, Ticket
@@ -130,7 +130,7 @@ class LocalTarget(AbstractTarget):
         return self._checked_host().apply(self._handle, gradients, options)
 
     def apply_plain(self, indices: Any, values: Any, options: ApplyOptions) -> ApplyReceipt | None:
-        if self._made_at_fork != _num_forks:
+        if self._is_foreign:
             return None  # `apply` says why not
         return self._host.apply_plain(self._handle, indices, values, options)
 
@@ -139,10 +139,9 @@ class LocalTarget(AbstractTarget):
     # what the ticket held. Nothing is called between `deliver` and `return`.
 
     def take(self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]) -> T:
-        host = self._host
-        round_ = host.round if self._made_at_fork == _num_forks else self._round
-        if host.coroutines:
-            _reclaim(host)
+        host = self._checked_host()
+        round_ = host.round
+        _reclaim(host)
         ticket = Ticket(self._handle, num_required=num_required, exact=exact)
         try:
             round_.enqueue(ticket)
@@ -232,24 +231,12 @@ class LocalTarget(AbstractTarget):
                 reclaim_abandoned(round_)
             raise
 
-    # All the rest is the round's own
+    # Everything else
 
-    def num_accumulated(self) -> int:
-        return self._round.num_accumulated(self._handle)
-
-    @property
-    def global_step(self) -> int:
-        return self._round.step
-
-    def set_global_step(self, step: int) -> int:
-        return self._round.set_step(self._handle, step)
-
-    @property
-    def published_step(self) -> int:
-        return self._round.publication.step
-
-    def publish(self, step: int | None, *, only_raise: bool = False) -> int:
-        return self._round.publish(self._handle, step, only_raise=only_raise)
+    def control(self, operation: Operation[T]) -> T:
+        host = self._checked_host()
+        _reclaim(host)
+        return operation.run(host.round, self._handle)
 
     def wait_published(self, step: int, timeout: float | None) -> int:
         return self._round.publication.wait(self._handle, step, Deadline(timeout))
@@ -262,26 +249,6 @@ class LocalTarget(AbstractTarget):
         if not self._is_foreign:
             self._round.leave(worker)
 
-    def last_sequence(self, worker: int | str) -> int:
-        return self._round.last_sequence(self._handle, worker)
-
-    def num_accepted(self, worker: int | str) -> int:
-        return self._round.num_accepted(self._handle, worker)
-
-    @property
-    def num_workers(self) -> int:
-        return self._round.num_workers
-
-    @property
-    def num_undelivered(self) -> int:
-        host = self._checked_host()
-        _reclaim(host)
-        return host.round.num_undelivered
-
-    @property
-    def num_deferred(self) -> int:
-        return self._round.num_deferred
-
     def state(self) -> dict[str, NDArray[Any]]:
         host = self._checked_host()
         _reclaim(host)
@@ -291,15 +258,6 @@ class LocalTarget(AbstractTarget):
         host = self._checked_host()
         _reclaim(host)
         host.load_state(self._handle, state)
-
-    def observe(self, num_rounds: int | None) -> None:
-        self._round.observe(self._handle, num_rounds)
-
-    def arrivals(self) -> ArrivalReport:
-        return arrival_report(self._round.arrival_times(self._handle))
-
-    def discard(self) -> int:
-        return self._round.discard(self._handle)
 
     def close(self, for_all: bool) -> int:
         if self._is_foreign and not for_all:

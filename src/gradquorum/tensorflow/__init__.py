@@ -15,6 +15,7 @@ except ModuleNotFoundError as error:
         "gradquorum.tensorflow needs TensorFlow; install it with: pip install tensorflow", name="tensorflow"
     ) from error
 
+from gradquorum.api.legacy_names import set_public_module as _set_public_module
 from gradquorum.tensorflow.accumulators import (
     ConditionalAccumulator,
     ConditionalAccumulatorBase,
@@ -22,3 +23,5 @@ from gradquorum.tensorflow.accumulators import (
 )
 
 __all__ = ["ConditionalAccumulator", "ConditionalAccumulatorBase", "SparseConditionalAccumulator"]
+
+_set_public_module(__name__, map(globals().get, __all__))

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import tensorflow as tf
 
-import gradquorum as gq
+from gradquorum.api import accumulators as plain
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.targets.factory import is_local
 from gradquorum.tensorflow.backend import AbstractBackend, tensorflow_errors
@@ -142,7 +142,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
         target: Any = None,
     ) -> None:
         arguments = dtype, shape, shared_name, name, reduction_type
-        self._open(gq.SparseConditionalAccumulator, GatedBackend, arguments, target)
+        self._open(plain.SparseConditionalAccumulator, GatedBackend, arguments, target)
 
     def apply_grad(
         self, grad_indices: Any, grad_values: Any, grad_shape: Any = None, local_step: Any = 0, name: str | None = None
@@ -221,7 +221,7 @@ class ConditionalAccumulator(ConditionalAccumulatorBase):
         target: Any = None,
     ) -> None:
         arguments = dtype, shape, shared_name, name, reduction_type
-        self._open(gq.ConditionalAccumulator, NativeDenseBackend, arguments, target)
+        self._open(plain.ConditionalAccumulator, NativeDenseBackend, arguments, target)
 
     def apply_grad(self, grad: Any, local_step: Any = 0, name: str | None = None) -> Any:
         """Offer a gradient. It is dropped if `local_step` is below the round's step.
@@ -277,7 +277,7 @@ def _open_backend(ours: type[Any], in_graph: type[Any], arguments: tuple[Any, ..
         return backend
     with contextlib.nullcontext() if is_graph else tensorflow_errors():
         accumulator = ours(*arguments, target=target)
-    options = {"sparse": ours is gq.SparseConditionalAccumulator, "dtype": tf.as_dtype(accumulator.dtype)}
+    options = {"sparse": ours is plain.SparseConditionalAccumulator, "dtype": tf.as_dtype(accumulator.dtype)}
     if is_graph:
         return OperationsBackend(accumulator, SessionWait(), **options)
     return ImmediateBackend(accumulator, **options)

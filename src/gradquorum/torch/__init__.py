@@ -15,9 +15,12 @@ except ModuleNotFoundError as error:
         "gradquorum.torch needs PyTorch; install it with: pip install torch", name="torch"
     ) from error
 
+from gradquorum.api.legacy_names import set_public_module as _set_public_module
 from gradquorum.torch.assignment import assign_grads
 from gradquorum.torch.gradients import apply_grad, take_grad
 from gradquorum.torch.micro_batches import MicroBatchAccumulator
 from gradquorum.torch.modules import module_specs
 
 __all__ = ["MicroBatchAccumulator", "apply_grad", "assign_grads", "module_specs", "take_grad"]
+
+_set_public_module(__name__, map(globals().get, __all__))

@@ -16,6 +16,7 @@ from gradquorum.core.errors import (
     InvalidArgumentError,
     UnavailableError,
 )
+from gradquorum.core.host.control import NumAccepted
 from gradquorum.core.inputs.arguments import check_count, check_timeout
 from gradquorum.core.inputs.arrays import as_integer
 from gradquorum.core.system.clock import Deadline, monotonic
@@ -309,7 +310,7 @@ class SyncReplicas:
         with _until_closed():
             now = self._last_sequences()
             before = self._heard if error.step == self._heard_step else now  # the step may have been set
-            here = [self._group._target.num_accepted(worker) for worker in range(self._num_workers)]
+            here = [self._group._target.control(NumAccepted(worker)) for worker in range(self._num_workers)]
         missing = tuple(w for w in range(self._num_workers) if not here[w] and now[w] <= before[w])
         names = ", ".join(map(str, missing)) or "nobody"
         return DeadlineExceededError(

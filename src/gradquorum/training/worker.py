@@ -12,6 +12,7 @@ from typing import Any, Self
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.workers import offer
 from gradquorum.core.errors import CancelledError, ClosedError, DeadlineExceededError
+from gradquorum.core.host.control import NumAccepted
 from gradquorum.core.inputs.arguments import check_timeout
 from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
@@ -120,7 +121,7 @@ class ReplicaWorker:
 
     def _is_wanted(self) -> bool:
         group = self._group
-        if group._target.num_accepted(self.name) >= self._max_per_worker:
+        if group._target.control(NumAccepted(self.name)) >= self._max_per_worker:
             return False
         step = group.global_step  # in this order: that of the round looked at, or a later one's
         return group.published_step >= step

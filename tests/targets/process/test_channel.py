@@ -168,7 +168,7 @@ WAITS = {
 def test_silence_breaks_the_channel_also_if_signals_come_all_the_time(wait):
     program = f"""
 import contextlib, signal, socket
-from gradquorum.targets.process import channel as module
+from gradquorum.targets.process.protocol import channel as module
 module.ANSWER_SECONDS = 0.1
 here, there = socket.socketpair()
 channel = module.Channel(here, timeout=0.1)

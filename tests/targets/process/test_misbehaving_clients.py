@@ -252,7 +252,12 @@ def test_client_that_does_not_read_holds_up_no_close(tmp_path, monkeypatch):
 def test_messages_that_come_in_one_piece_are_answered_one_by_one(server):
     acc = server.accumulator("float32", (None, 1), "emb")
     take = messages.Take(0, 1, 1, None, exact=False, announce=True)
-    requests = [messages.Open(b"emb", None, create=False), take, messages.Cancel(), messages.Ask(0, "num_accumulated")]
+    requests = [
+        messages.Open(b"emb", None, create=False),
+        take,
+        messages.Cancel(),
+        messages.Control(0, "NumAccumulated"),
+    ]
     with connect(server.address) as sock, Connection(os.dup(sock.fileno())) as connection:
         show_key(sock, server.address)
         sock.sendall(b"".join(frame(encode(request)) for request in requests))
@@ -260,7 +265,7 @@ def test_messages_that_come_in_one_piece_are_answered_one_by_one(server):
         while len(answers) < 4:
             assert connection.poll(TIMEOUT)
             answers.append(FROM_SERVER.decode(connection.recv_bytes()))
-    kinds = [messages.Opened, messages.Queued, messages.Withdrawn, messages.Number]
+    kinds = [messages.Opened, messages.Queued, messages.Withdrawn, messages.Result]
     assert [type(answer) for answer in answers] == kinds
     assert acc.num_accumulated() == 0
 

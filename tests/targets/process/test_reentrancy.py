@@ -6,7 +6,7 @@ import threading
 import pytest
 
 import gradquorum as gq
-from gradquorum.targets.process.protocol.messages import Ask
+from gradquorum.targets.process.protocol.messages import Control
 from gradquorum.targets.process.server import checkpoints
 from gradquorum.targets.process.server import handlers as requests
 from gradquorum.targets.process.server.registry import Rounds
@@ -28,7 +28,7 @@ def acc(server):
 def in_its_thread(monkeypatch, acc, call):
     """Let the server's thread of a connection make a call under a lock, as a finalizer may; return what comes of it."""
     outcome = []
-    answer = requests.ANSWERS[Ask]
+    answer = requests.ANSWERS[Control]
 
     def answer_and_call(link, message):
         try:
@@ -39,7 +39,7 @@ def in_its_thread(monkeypatch, acc, call):
         return answer(link, message)
 
     with monkeypatch.context() as patch:
-        patch.setitem(requests.ANSWERS, Ask, answer_and_call)
+        patch.setitem(requests.ANSWERS, Control, answer_and_call)
         acc.num_accumulated()
     return outcome[0]
 

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
+from gradquorum.core.host import control
 from gradquorum.core.inputs.specs import Options, RoundSpec
 from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
@@ -19,6 +20,7 @@ from gradquorum.targets.ray.client.in_flight import Losses
 from gradquorum.targets.ray.client.pipeline import SubmittingTarget
 from gradquorum.targets.ray.client.session import Client
 from gradquorum.targets.ray.client.take import Taker
+from gradquorum.targets.ray.client.target import RayTarget
 from gradquorum.targets.ray.coordinator.committed import Ground
 from gradquorum.targets.ray.coordinator.reducers import RemoteReducer, Shards, compacted
 from gradquorum.targets.ray.coordinator.take import TakeQueue
@@ -256,8 +258,16 @@ def test_gradient_without_a_name_is_offered_again_if_its_rows_had_not_arrived(mo
         assert sender.call_with_retry(prepared, 7)
 
 
-@pytest.mark.parametrize(("what", "is_asked_again"), [("publish", True), ("discard", False), ("load_state", False)])
-def test_call_whose_answer_is_lost_is_made_again_if_that_does_no_harm(monkeypatch, what, is_asked_again):
+@pytest.mark.parametrize(
+    ("what", "call", "is_asked_again"),
+    [
+        ("control", lambda target: target.control(control.Publish(None)), True),
+        ("control", lambda target: target.control(control.Discard()), False),
+        ("load_state", lambda target: target.load_state({}), False),
+    ],
+    ids=["publish", "discard", "load_state"],
+)
+def test_call_whose_answer_is_lost_is_made_again_if_that_does_no_harm(monkeypatch, what, call, is_asked_again):
     """To discard again would return another number, and perhaps drop what has come since."""
     monkeypatch.setitem(sys.modules, "ray", SimpleNamespace())
     monkeypatch.setitem(sys.modules, "ray.exceptions", SimpleNamespace(RayError=RuntimeError))
@@ -272,11 +282,14 @@ def test_call_whose_answer_is_lost_is_made_again_if_that_does_no_harm(monkeypatc
     client.coordinator = SimpleNamespace(ask=SimpleNamespace(remote=lambda *arguments: arguments[3]))
     client.token, client.incarnation, client.reason = TOKEN, 1, "it was restarted"
     client.check, client.get, client.resume = lambda: None, get, lambda seen, error: None
+    target = object.__new__(RayTarget)
+    target._client, target._number, target._closed = client, 0, False
+    target._taker = SimpleNamespace(reclaim=lambda: None)
     if is_asked_again:
-        assert client.ask(0, what) == 7
+        assert call(target) == 7
     else:
         with pytest.raises(gq.UnavailableError, match="whether it took effect is not known") as caught:
-            client.ask(0, what)
+            call(target)
         assert not caught.value.outcome_known
     assert asked == [what] * (1 + is_asked_again)
 

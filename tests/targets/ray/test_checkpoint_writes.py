@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
+from gradquorum.core.host import control
 from gradquorum.core.inputs.specs import Options, RoundSpec
 from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.values.receipts import ApplyStatus
@@ -150,6 +151,9 @@ class Cluster:
     async def ask(self, *arguments):
         return await self.call_with_retry("ask", self.number, *arguments)
 
+    async def control(self, operation):
+        return await self.ask("control", operation)
+
     async def offer(self, gradients, worker=None, sequence=None):
         """Offer gradients of ones by their ids, in one call, and return the answers."""
         prepared = []
@@ -197,7 +201,7 @@ def test_gradient_counts_once_if_a_shard_dies_while_it_is_saved(run, is_written,
     async def test(cluster):
         cluster.during_next_write(cluster.strike, is_written=is_written)
         assert (await cluster.apply(1, **name)).status is ApplyStatus.ACCEPTED
-        assert await cluster.ask("num_accumulated") == 1
+        assert await cluster.control(control.NumAccumulated()) == 1
 
     run(test)
 
@@ -222,7 +226,7 @@ def test_gradients_that_travel_together_count_once_if_a_shard_dies_while_one_wai
         assert type(second) is Void
         await cluster.life.ready()
         assert cluster.life.incarnation > number
-        assert await cluster.ask("num_accumulated") == 1 + is_written
+        assert await cluster.control(control.NumAccumulated()) == 1 + is_written
 
     run(test, max_bytes=100, on_full="block")
 
@@ -233,8 +237,8 @@ def test_discard_returns_what_it_has_dropped_if_a_shard_dies_while_that_is_saved
         for _ in range(2):
             await cluster.apply(1)
         cluster.during_next_write(cluster.strike, is_written=is_written)
-        assert await cluster.ask("discard") == 2
-        assert await cluster.ask("num_accumulated") == 0
+        assert await cluster.control(control.Discard()) == 2
+        assert await cluster.control(control.NumAccumulated()) == 0
 
     run(test)
 
@@ -244,10 +248,10 @@ def test_state_is_loaded_once_if_a_shard_dies_while_that_is_saved(run, is_writte
     async def test(cluster):
         await cluster.apply(1)
         state = await cluster.ask("state")
-        await cluster.ask("discard")
+        await cluster.control(control.Discard())
         cluster.during_next_write(cluster.strike, is_written=is_written)
         await cluster.ask("load_state", state)
-        assert await cluster.ask("num_accumulated") == 1
+        assert await cluster.control(control.NumAccumulated()) == 1
 
     run(test)
 
@@ -262,7 +266,7 @@ def test_round_that_is_delivered_while_others_are_saved_is_not_lost_if_a_shard_d
 
         async def queue_others():
             calls.append(asyncio.ensure_future(cluster.apply(3, worker="a", sequence=0)))
-            while await cluster.ask("num_accumulated") < 2:
+            while await cluster.control(control.NumAccumulated()) < 2:
                 await asyncio.sleep(0.001)
             calls.append(asyncio.ensure_future(cluster.actor.deliver(TOKEN, take, True)))
             while not cluster.life.ground.was_delivered((TOKEN, take)):
@@ -273,7 +277,7 @@ def test_round_that_is_delivered_while_others_are_saved_is_not_lost_if_a_shard_d
         await cluster.apply(2)
         await asyncio.gather(*calls)
         assert await cluster.actor.deliver(TOKEN, take, True) is None  # as a taker asks again
-        assert await cluster.ask("num_accumulated") == 2
+        assert await cluster.control(control.NumAccumulated()) == 2
 
     run(test)
 
@@ -358,7 +362,7 @@ def test_take_that_is_put_in_the_queue_again_as_the_answer_was_lost_is_there_onc
         for _ in range(2):
             await cluster.apply(1)
         assert type(await cluster.actor.await_take(TOKEN, take)) is Detached
-        assert await cluster.ask("num_accumulated") == 1
+        assert await cluster.control(control.NumAccumulated()) == 1
 
     run(test)
 
@@ -371,7 +375,7 @@ def test_take_can_be_cancelled_after_a_shard_has_died_before_it_is_in_the_new_qu
         assert await cluster.actor.withdraw(TOKEN, take)
         assert await cluster.call_with_retry("take", cluster.number, take, 1, None, False) is None
         await cluster.apply(1)
-        assert await cluster.ask("num_accumulated") == 1
+        assert await cluster.control(control.NumAccumulated()) == 1
 
     run(test)
 
@@ -394,7 +398,7 @@ def test_who_takes_over_hears_of_no_gradient_that_is_forgotten(run):
         asked = []
 
         async def ask_and_strike(*arguments):
-            asked.append(asyncio.ensure_future(cluster.ask("last_sequence", "a")))
+            asked.append(asyncio.ensure_future(cluster.control(control.LastSequence("a"))))
             await asyncio.sleep(0.01)
             await cluster.strike()
 
@@ -462,7 +466,7 @@ def test_event_loop_of_a_coroutine_goes_on_while_its_delivery_is_saved(run, mean
 
         await cluster.apply(1)
         assert await asyncio.to_thread(asyncio.run, take()) == 1
-        assert (await cluster.ask("num_undelivered"), await cluster.ask("global_step")) == (0, 1)
+        assert (await cluster.control(control.NumUndelivered()), await cluster.control(control.GlobalStep())) == (0, 1)
 
     run(test)
 
@@ -480,6 +484,6 @@ def test_round_is_not_given_back_if_its_coroutine_returns_it_while_another_threa
 
         taker._loops[take] = SimpleNamespace(is_closed=has_just_returned), detached
         await asyncio.to_thread(taker.reclaim)
-        assert (await cluster.ask("num_undelivered"), taker.num_kept) == (0, 0)
+        assert (await cluster.control(control.NumUndelivered()), taker.num_kept) == (0, 0)
 
     run(test)

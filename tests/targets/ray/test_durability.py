@@ -97,7 +97,7 @@ def test_detached_round_that_did_not_arrive_comes_again(acc, strike):
         return merged.num_gradients
 
     assert acc._target.take(1, TIMEOUT, False, cut_off) == 1
-    assert (len(struck), acc.num_accumulated(), acc._target.num_undelivered) == (1, 0, 0)
+    assert (len(struck), acc.num_accumulated(), acc.num_undelivered) == (1, 0, 0)
 
 
 def test_every_call_takes_effect_once_when_shards_die_while_the_round_is_saved(ray_cluster, name, tmp_path):

@@ -11,7 +11,7 @@ import numpy as np
 from numpy import ndarray
 from numpy.typing import NDArray
 
-from gradquorum import _native  # type: ignore[attr-defined, unused-ignore]  # compiled; may have no stub
+import gradquorum._native as _native
 from gradquorum.core.dtypes import is_bfloat16, real_dtype
 from gradquorum.core.engine.interface import (
     AbstractDenseReducer,

@@ -59,7 +59,6 @@ class RoundHost:
         self._reducer_specs = spec.reducer_specs()
         self._reducers: list[Any] = list(reducers) if reducers is not None else make_reducers(spec)
         self._compactor = compactor or Compactor(spec, self._reducers)
-        self._compacts = self._compactor.is_on
         self._weight_dtypes = spec.weight_dtypes()
         self._has_weight = [dtype is not None for dtype in self._weight_dtypes]
         if self._policy.weighs:
@@ -184,8 +183,7 @@ class RoundHost:
         except RowShapeConflict:
             return None
         del block, contribution
-        if self._compacts and self.round.log_bytes > self.round.compact_above_bytes:
-            self._compactor.compact_large(self.round)
+        self._compactor.look(self.round)
         return receipt
 
     def _offer(
@@ -309,10 +307,8 @@ class RoundHost:
         try:
             members: list[Any] = []
             left_out: tuple[int, ...] = ()
-            for shape in batch.row_shapes:  # `enumerate` and a comprehension would take half as long as a small merge
-                i, blocks = len(members), []
-                for contribution in contributions:
-                    blocks.append(contribution.blocks[i])
+            for i, shape in enumerate(batch.row_shapes):
+                blocks = [contribution.blocks[i] for contribution in contributions]
                 if shape is None:
                     shape = _empty_shape(self._specs[i])
                     left_out += (i,)

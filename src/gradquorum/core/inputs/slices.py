@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -10,9 +11,42 @@ import numpy as np
 from gradquorum.core.errors import InvalidArgumentError, no_memory
 from gradquorum.core.inputs.arrays import as_dims
 from gradquorum.core.inputs.frameworks import split_sparse
-from gradquorum.core.inputs.specs import SparseSpec
-from gradquorum.core.inputs.validation import CheckedSparse, Dims, check_dims, check_row_shape, check_sparse
-from gradquorum.core.values.gradients import SparseGradient
+from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
+from gradquorum.core.inputs.validation import (
+    CheckedDense,
+    CheckedSparse,
+    Dims,
+    check_dense,
+    check_dims,
+    check_row_shape,
+    check_sparse,
+    empty_sparse,
+)
+from gradquorum.core.values.gradients import GroupGradient, SparseGradient
+
+
+def check_group(members: Mapping[str, SparseSpec | DenseSpec], gradients: Any) -> list[CheckedSparse | CheckedDense]:
+    """Check the gradient of a group, a mapping by member; those that it leaves out get an empty part."""
+    if not isinstance(gradients, Mapping):
+        raise InvalidArgumentError(
+            f"gradients: expected a mapping, got {type(gradients).__name__}; a group takes a mapping by member"
+        )
+    unknown = [member for member in gradients if member not in members]
+    if unknown:
+        raise InvalidArgumentError(f"gradients: expected members {list(members)}, got {unknown[0]!r}")
+    left_out = gradients.untouched if isinstance(gradients, GroupGradient) else ()
+    checked: list[CheckedSparse | CheckedDense] = []
+    for member, spec in members.items():
+        where = f"{member}: "
+        if member not in gradients or member in left_out:
+            checked.append(CheckedDense(None) if isinstance(spec, DenseSpec) else empty_sparse(spec))
+        elif gradients[member] is None:
+            raise InvalidArgumentError(f"{where}expected a gradient, got None; leave out a member that has none")
+        elif isinstance(spec, DenseSpec):
+            checked.append(check_dense(spec, where, gradients[member]))
+        else:
+            checked.append(check_slices(spec, where, gradients[member], None)[0])
+    return checked
 
 
 def check_slices(spec: SparseSpec, where: str, gradient: Any, local_step: Any) -> tuple[CheckedSparse, int | None]:

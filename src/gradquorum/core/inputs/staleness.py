@@ -12,8 +12,6 @@ With ``lag = global_step - local_step``, where `local_step` is the step of the g
 ``docs/staleness.md`` has the formulas with their denominators.
 """
 
-from __future__ import annotations
-
 import math
 import numbers
 from collections.abc import Callable, Sequence

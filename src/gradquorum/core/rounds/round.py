@@ -187,11 +187,9 @@ class Round:
         worker, sequence = contribution.worker, contribution.sequence
         with self._lock:
             while True:
-                if self.abandoned or self._queue:
-                    self._recover()
+                self._recover()
                 version = self._version
-                if handle.closed:
-                    self._check_open(handle)
+                self._check_open(handle)
                 step, log, marks, accepted = self.step, self._open, NO_MARKS, 0
                 if worker is not None and sequence is not None:
                     marks = self._marks.get(worker, NO_MARKS)
@@ -331,10 +329,8 @@ class Round:
             ClosedError: the handle has been closed.
         """
         with self._lock:
-            if self.abandoned or self._queue:
-                self._recover()
-            if ticket.handle.closed:
-                self._check_open(ticket.handle)
+            self._recover()
+            self._check_open(ticket.handle)
             most = self._membership.most
             if most is not None and ticket.num_required > most:
                 raise InvalidArgumentError(

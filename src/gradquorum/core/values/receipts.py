@@ -1,7 +1,5 @@
 """What an apply returns."""
 
-from __future__ import annotations
-
 import copy
 import enum
 from collections.abc import Callable
@@ -28,8 +26,6 @@ class ApplyStatus(enum.Enum):
 
 STATUSES = tuple(ApplyStatus)
 """A status is saved and sent as its place in here, so new members go to the end."""
-_ACCEPTED = ApplyStatus.ACCEPTED
-"""Looking up a member of an enum takes as long as calling a function."""
 
 
 class ApplyReceipt(Struct, eq=False, gc=False):
@@ -75,9 +71,9 @@ class ApplyReceipt(Struct, eq=False, gc=False):
     __rich_repr__ = None  # type: ignore[assignment]  # else rich would show the fields
 
     def __bool__(self) -> bool:
-        return self.status is _ACCEPTED
+        return self.status is ApplyStatus.ACCEPTED
 
-    def __deepcopy__(self, memo: dict[int, object]) -> ApplyReceipt:
+    def __deepcopy__(self, memo: dict[int, object]) -> "ApplyReceipt":
         return copy.copy(self)  # unlike one in another process, it can watch the array
 
     def __reduce__(self) -> tuple[object, ...]:

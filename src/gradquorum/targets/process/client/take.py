@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
+from gradquorum.core.host.control import IsClosed
 from gradquorum.core.system.threads import Daemon, SignalSafeEvent
 from gradquorum.targets.futures import try_to_resolve
 from gradquorum.targets.process.client.connection import Connection
@@ -13,6 +14,7 @@ from gradquorum.targets.process.client.session import Client
 from gradquorum.targets.process.protocol import messages as m
 from gradquorum.targets.process.protocol.channel import BrokenChannel
 from gradquorum.targets.process.protocol.codec import encode
+from gradquorum.targets.process.protocol.control import to_control
 
 T = TypeVar("T")
 
@@ -162,7 +164,7 @@ class Handover(Generic[T]):
         if self._accepted:
             # Any question: it is answered when the server has heard that the round arrived. That itself has no reply:
             # the server would take the round back if it could not send one.
-            self._client.exchange(connection, m.Ask(self._handle, "closed"))
+            self._client.exchange(connection, to_control(self._handle, IsClosed()))
         if not self._accepted:
             raise BrokenChannel("nobody waits for the round any more")
         self._client.check_in(connection)

@@ -12,13 +12,12 @@ import weakref
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
-from msgspec.structs import astuple
 from numpy.typing import NDArray
 
 from gradquorum.core.errors import ClosedError, GradQuorumError, UnavailableError
+from gradquorum.core.host.control import GetWaitStats, IsClosed, NumUndelivered, Operation
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.inputs.validation import CheckedGradient
-from gradquorum.core.rounds.arrivals import ArrivalReport, QuorumFigures
 from gradquorum.core.rounds.records import ApplyOptions, Merged
 from gradquorum.core.system.background import background
 from gradquorum.core.system.memfd import map_private
@@ -33,6 +32,7 @@ from gradquorum.targets.process.client.take import Handover, WaitingTake
 from gradquorum.targets.process.protocol import messages as m
 from gradquorum.targets.process.protocol.channel import BrokenChannel
 from gradquorum.targets.process.protocol.codec import encode
+from gradquorum.targets.process.protocol.control import from_result, to_control
 from gradquorum.targets.process.protocol.failures import to_error
 from gradquorum.targets.process.protocol.layout import arrays_of
 from gradquorum.targets.process.protocol.memory import as_bytes
@@ -131,7 +131,7 @@ class ProcessTarget(AbstractTarget):
         """Return the reply to a take."""
 
         def log(wait: LongWait) -> None:
-            log_waiting(lambda: self._client.call(m.Ask(self._handle, "figures")), num_required, wait)
+            log_waiting(lambda: self.control(GetWaitStats()), num_required, wait)
 
         try:
             return self._client.receive(connection, log, on_news)
@@ -270,74 +270,31 @@ class ProcessTarget(AbstractTarget):
             if handover.settle():
                 self._client.handovers.discard(handover)
 
-    # All the rest is the round's own
+    # Everything else
 
-    def _number(self, message: Any, *, outcome_known: bool = True) -> int:
+    def control(self, operation: Operation[T]) -> T:
+        if isinstance(operation, NumUndelivered):
+            self._settle()
+        reply = self._client.call(to_control(self._handle, operation), outcome_known=not operation.mutates)
+        return from_result(operation, reply)
+
+    def _number(self, message: Any) -> int:
         """Make a request that is answered by a number."""
-        number: int = self._client.call(message, outcome_known=outcome_known).value
+        number: int = self._client.call(message).value
         return number
-
-    def _ask(self, what: str) -> int:
-        return self._number(m.Ask(self._handle, what))
-
-    def num_accumulated(self) -> int:
-        return self._ask("num_accumulated")
-
-    @property
-    def global_step(self) -> int:
-        return self._ask("global_step")
-
-    def set_global_step(self, step: int) -> int:
-        return self._number(m.SetStep(self._handle, step), outcome_known=False)
-
-    @property
-    def published_step(self) -> int:
-        return self._ask("published_step")
-
-    def publish(self, step: int | None, *, only_raise: bool = False) -> int:
-        return self._number(m.Publish(self._handle, step, only_raise), outcome_known=False)
 
     def wait_published(self, step: int, timeout: float | None) -> int:
         return self._number(m.WaitPublished(self._handle, step, timeout))
 
     def join(self, worker: int | str) -> bool:
-        return bool(self._number(m.Member(self._handle, "join", to_worker(worker))))
+        return bool(self._number(m.Join(self._handle, to_worker(worker))))
 
     def leave(self, worker: int | str) -> None:
         if is_inside(self._client.path):  # a finalizer, which must not wait here
             background.jobs.put(functools.partial(self.leave, worker))
             return
         with contextlib.suppress(UnavailableError, ClosedError):  # then it has left already
-            self._number(m.Member(self._handle, "leave", to_worker(worker)))
-
-    def last_sequence(self, worker: int | str) -> int:
-        return self._number(m.Member(self._handle, "last_sequence", to_worker(worker)))
-
-    def num_accepted(self, worker: int | str) -> int:
-        return self._number(m.Member(self._handle, "num_accepted", to_worker(worker)))
-
-    @property
-    def num_workers(self) -> int:
-        return self._ask("num_workers")
-
-    @property
-    def num_undelivered(self) -> int:
-        self._settle()
-        return self._ask("num_undelivered")
-
-    @property
-    def num_deferred(self) -> int:
-        return self._ask("num_deferred")
-
-    def discard(self) -> int:
-        return self._number(m.Ask(self._handle, "discard"), outcome_known=False)
-
-    def observe(self, num_rounds: int | None) -> None:
-        self._number(m.Observe(self._handle, num_rounds))
-
-    def arrivals(self) -> ArrivalReport:
-        report = self._client.call(m.Ask(self._handle, "arrivals"))
-        return ArrivalReport(report.num_rounds, tuple(QuorumFigures(*astuple(quorum)) for quorum in report.quorums))
+            self._number(m.Leave(self._handle, to_worker(worker)))
 
     def state(self) -> dict[str, NDArray[Any]]:
         self._check_open()
@@ -373,5 +330,5 @@ class ProcessTarget(AbstractTarget):
     def closed(self) -> bool:
         if not self._closed and not self._client.ended:
             with contextlib.suppress(GradQuorumError):
-                self._closed = bool(self._ask("closed"))
+                self._closed = self.control(IsClosed())
         return self._closed or self._client.was_closed

@@ -19,13 +19,12 @@ FROM_CLIENT = msgspec.msgpack.Decoder(
     | m.Cancel
     | m.Acknowledge
     | m.Retract
-    | m.Ask
-    | m.SetStep
-    | m.Publish
+    | m.Control
+    | m.GetState
     | m.WaitPublished
-    | m.Member
+    | m.Join
     | m.Goodbye
-    | m.Observe
+    | m.Leave
     | m.LoadState
     | m.Look
 )
@@ -36,14 +35,12 @@ FROM_SERVER = msgspec.msgpack.Decoder(
     | m.Judged
     | m.Taken
     | m.Withdrawn
-    | m.Number
-    | m.WaitStats
+    | m.Result
     | m.Heartbeat
     | m.Bye
     | m.Detached
     | m.Queued
     | m.Failure
-    | m.Arrivals
     | m.State
     | m.Reclaimed
     | m.Overviews

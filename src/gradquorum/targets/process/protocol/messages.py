@@ -8,13 +8,13 @@ that it came over is closed. `encoding.py` reads and writes them.
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
 from gradquorum.core.errors import InvalidArgumentError
 
-VERSION = 1
+VERSION = 2
 """Of the protocol. Client and server of different versions part at once, and say so."""
 MAX_MESSAGE_BYTES = 1 << 20
 """Nobody reads a longer one."""
@@ -167,26 +167,18 @@ class Retract(_Message, tag=10):
     """Of the take. Another one's round stays delivered."""
 
 
-class Ask(_Message, tag=11):
-    """Ask for a number of the round, or for what a method without arguments returns: figures, arrivals, state."""
+class Control(_Message, tag=11):
+    """Run a control operation: see `control.py`."""
 
     handle: Size
-    what: Annotated[str, Meta(max_length=32)]
+    name: Annotated[str, Meta(max_length=32)]
+    arguments: Annotated[tuple[Int64 | bool | float | Text | None, ...], Meta(max_length=8)] = ()
 
 
-class SetStep(_Message, tag=12):
-    """Set the global step."""
-
-    handle: Size
-    step: Int64
-
-
-class Publish(_Message, tag=13):
-    """Publish a step."""
+class GetState(_Message, tag=12):
+    """Ask for the state of a round."""
 
     handle: Size
-    step: Int64 | None
-    only_raise: bool
 
 
 class WaitPublished(_Message, tag=14):
@@ -197,24 +189,22 @@ class WaitPublished(_Message, tag=14):
     timeout: Seconds
 
 
-class Member(_Message, tag=15):
-    """A worker joins, leaves, or asks for its last sequence or how many of its gradients the open round holds."""
+class Join(_Message, tag=15):
+    """Count a worker as live for as long as this session."""
 
     handle: Size
-    what: Annotated[str, Meta(max_length=32)]
+    worker: Text
+
+
+class Leave(_Message, tag=17):
+    """Count a worker as gone."""
+
+    handle: Size
     worker: Text
 
 
 class Goodbye(_Message, tag=16):
     """The process ends in an orderly way: its handles are closed. Has no reply."""
-
-
-class Observe(_Message, tag=17):
-    """Record arrival times from now on."""
-
-    handle: Size
-    num_rounds: Annotated[int, Meta(ge=1, le=2**63 - 1)] | None
-    """None ends it."""
 
 
 class LoadState(_Message, tag=18):
@@ -291,18 +281,10 @@ class Withdrawn(_Message, tag=37):
     """The take was cancelled in time."""
 
 
-class Number(_Message, tag=38):
-    """The answer to most requests."""
+class Result(_Message, tag=38):
+    """The reply to a control operation, or the number that another request returns."""
 
-    value: Int64
-
-
-class WaitStats(_Message, tag=39):
-    """What a message about a wait says."""
-
-    have: Size
-    step: Int64
-    num_stale: Size
+    value: Any
 
 
 class Heartbeat(_Message, tag=40):
@@ -329,23 +311,6 @@ class Failure(_Message, tag=44):
     numbers: dict[str, int | bool | None]
     left: tuple[Text, ...] = ()
     freed: Ids = ()
-
-
-class Quorum(_Message):
-    """What one quorum would have been like: see `arrivals.QuorumFigures`."""
-
-    num_required: Size
-    num_rounds: Size
-    mean_wait: float
-    longest_wait: float
-    mean_late: float
-
-
-class Arrivals(_Message, tag=45):
-    """The report on arrival times."""
-
-    num_rounds: Size
-    quorums: Annotated[tuple[Quorum, ...], Meta(max_length=1024)]
 
 
 class State(_Message, tag=46):

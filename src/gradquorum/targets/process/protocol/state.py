@@ -106,7 +106,7 @@ def receive_state(client: Client, handle: int) -> dict[str, NDArray[Any]]:
     """
 
     def receive(connection: Connection) -> Any:
-        reply = client.exchange(connection, m.Ask(handle, "state"))
+        reply = client.exchange(connection, m.GetState(handle))
         if type(reply) is m.Failure:
             return reply
         descriptor = connection.channel.receive_descriptor()

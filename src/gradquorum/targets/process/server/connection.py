@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from gradquorum.core.errors import ClosedError, GradQuorumError, UnavailableError
+from gradquorum.core.host.control import OPERATIONS, LastSequence, NumAccepted
 from gradquorum.core.system.background import background
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.targets.process.protocol.channel import AUTHENTICATE_SECONDS, HEARTBEAT_SECONDS, BrokenChannel, Channel
@@ -20,20 +21,20 @@ from gradquorum.targets.process.protocol.failures import to_failure
 from gradquorum.targets.process.protocol.messages import (
     VERSION,
     Apply,
-    Ask,
+    Control,
     Failure,
+    GetState,
     Goodbye,
     Heartbeat,
     Hello,
+    Join,
     Judged,
+    Leave,
     Lend,
     LoadState,
-    Member,
-    Publish,
     Reclaimed,
     Release,
     Retract,
-    SetStep,
     Welcome,
 )
 from gradquorum.targets.process.server.buffers import Blocks
@@ -45,10 +46,8 @@ if TYPE_CHECKING:
 
 _RETRACT_SECONDS = 0.1
 """How long after its acknowledgement a round can be given back, unless the client goes on before."""
-_STEPS = (SetStep, Publish, LoadState)
-"""After these, a discard and takes, a round that is kept is saved in any case: nothing of them is ever undone."""
-_CHANGES = (Apply, Member)
-"""Others that may change one."""
+_RELIED_ON = (Apply, Join, Leave, LastSequence, NumAccepted)
+"""Workers go on from the replies to these: a server that saves before each reply fails them if it cannot."""
 _OFFERS = (Lend, Apply)
 _HEARTBEAT = encode(Heartbeat())
 
@@ -165,7 +164,7 @@ class Link:
         if kind is Goodbye:
             self.session.orderly = True
             return False
-        may_raise = kind is Ask and self._busy_since < final_at  # a signal handler may ask, then raise
+        may_raise = _is_query(message) and self._busy_since < final_at  # a signal handler may ask, then raise
         # A release goes before whatever the client says next, and that decides.
         if self.taking.acknowledged and kind not in (Retract, Release) and not may_raise:
             self.taking.forget()
@@ -205,12 +204,13 @@ class Link:
         Raises:
             UnavailableError: it has happened, and could not be saved.
         """
-        is_discard = isinstance(message, Ask) and message.what == "discard"
-        if isinstance(message, Ask) and not is_discard:
+        kind = OPERATIONS[message.name] if isinstance(message, Control) else type(message)
+        is_relied_on = self.server.keeps_each and kind in _RELIED_ON
+        if _is_query(message) and not is_relied_on:
             if self.server.keeps_each:
                 with contextlib.suppress(ClosedError):  # the client has gone; whoever sends the reply finds out
-                    self.session.get(message.handle)[0].try_to_save()  # nobody goes on from what these say
-        elif is_discard or isinstance(message, _STEPS) or (self.server.keeps_each and isinstance(message, _CHANGES)):
+                    self.session.get(message.handle)[0].try_to_save()
+        elif is_relied_on or isinstance(message, (Control, LoadState)):  # these changes are never undone
             try:
                 self.session.get(message.handle)[0].save()
             except BaseException as error:
@@ -236,3 +236,10 @@ class Link:
         if self._is_anchor:
             self.server.end_session(self.session)
         self.channel.close()
+
+
+def _is_query(message: Any) -> bool:
+    """Tell whether a request only reads its round."""
+    if isinstance(message, Control):
+        return message.name in OPERATIONS and not OPERATIONS[message.name].mutates
+    return isinstance(message, GetState)

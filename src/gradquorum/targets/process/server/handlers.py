@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from gradquorum.core.checkpoint.header import check_worker_can_be_saved
 from gradquorum.core.dtypes import round_weight
-from gradquorum.core.errors import DeadlineExceededError, InvalidArgumentError
+from gradquorum.core.errors import DeadlineExceededError
 from gradquorum.core.host.host import RoundHost
 from gradquorum.core.inputs.specs import MAX_DIMS, SparseSpec
 from gradquorum.core.inputs.validation import (
@@ -26,16 +26,15 @@ from gradquorum.core.inputs.validation import (
     empty_sparse,
     plain_sparse,
 )
-from gradquorum.core.rounds.arrivals import arrival_report
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.records import ApplyOptions
-from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.codec import from_text, from_worker, to_text
 from gradquorum.targets.process.client.overviews import to_overviews
 from gradquorum.targets.process.protocol import messages as m
 from gradquorum.targets.process.protocol.channel import HEARTBEAT_SECONDS, BrokenChannel
+from gradquorum.targets.process.protocol.control import from_control
 from gradquorum.targets.process.protocol.layout import (
     LEND_FROM_BYTES,
     arrays_of,
@@ -90,9 +89,9 @@ def _open(link: Link, message: m.Open) -> m.Opened:
     return m.Opened(number, to_text(hosted.host.engine_name), found, hosted.round.num_workers)
 
 
-def _close(link: Link, message: m.Close) -> m.Number:
+def _close(link: Link, message: m.Close) -> m.Result:
     hosted, handle = link.session.get(message.handle)
-    return m.Number(link.server.rounds.close(hosted, handle, for_all=message.for_all))
+    return m.Result(link.server.rounds.close(hosted, handle, for_all=message.for_all))
 
 
 def _release(link: Link, message: m.Release) -> None:
@@ -239,7 +238,7 @@ def _acknowledge(link: Link, message: m.Acknowledge) -> None:
     link.taking.acknowledge()
     if message.reply:
         try:
-            link.hand_over(m.Number(0))
+            link.hand_over(m.Result(0))
         except BrokenChannel:
             link.taking.give_back()  # the client's take has not returned, and never will
             raise
@@ -251,76 +250,42 @@ def _retract(link: Link, message: m.Retract) -> None:
     link.taking.retract(message.number)
 
 
-# All the rest is the round's own
+# Everything else
 
 
-_NUMBERS: dict[str, Callable[[HostedRound, Handle], int]] = {
-    "num_accumulated": lambda hosted, handle: hosted.round.num_accumulated(handle),
-    "global_step": lambda hosted, handle: hosted.round.step,
-    "published_step": lambda hosted, handle: hosted.round.publication.step,
-    "num_workers": lambda hosted, handle: hosted.round.num_workers,
-    "num_undelivered": lambda hosted, handle: hosted.round.num_undelivered,
-    "num_deferred": lambda hosted, handle: hosted.round.num_deferred,
-    "discard": lambda hosted, handle: hosted.round.discard(handle),
-    "closed": lambda hosted, handle: int(handle.closed),
-}
-
-
-def _ask(link: Link, message: m.Ask) -> Any:
+def _control(link: Link, message: m.Control) -> m.Result:
     hosted, handle = link.session.get(message.handle)
-    if message.what == "figures":
-        return m.WaitStats(*hosted.round.wait_stats())
-    if message.what == "arrivals":
-        report = arrival_report(hosted.round.arrival_times(handle))
-        return m.Arrivals(report.num_rounds, tuple(m.Quorum(*figures) for figures in report.quorums))
-    if message.what == "state":
-        return pack(hosted.host.state(handle))
-    number = _NUMBERS.get(message.what)
-    if number is None:
-        raise InvalidArgumentError(f"expected one of {sorted(_NUMBERS)}, got {message.what!r}")
-    return m.Number(number(hosted, handle))
+    operation = from_control(message, lambda worker: _worker(hosted, worker))
+    return m.Result(operation.run(hosted.round, handle))
 
 
-def _set_step(link: Link, message: m.SetStep) -> m.Number:
-    hosted, handle = link.session.get(message.handle)
-    return m.Number(hosted.round.set_step(handle, message.step))
-
-
-def _publish(link: Link, message: m.Publish) -> m.Number:
-    hosted, handle = link.session.get(message.handle)
-    return m.Number(hosted.round.publish(handle, message.step, only_raise=message.only_raise))
-
-
-def _wait_published(link: Link, message: m.WaitPublished) -> m.Number:
-    hosted, handle = link.session.get(message.handle)
-    wait = hosted.round.publication.wait
-    return m.Number(_in_slices(link, Deadline(message.timeout), lambda part: wait(handle, message.step, part)))
-
-
-def _member(link: Link, message: m.Member) -> m.Number:
+def _join(link: Link, message: m.Join) -> m.Result:
     hosted, handle = link.session.get(message.handle)
     worker = _worker(hosted, message.worker)
-    if message.what == "join":
-        hosted.round.num_accumulated(handle)  # raises when the handle is closed
-        is_elsewhere = link.session.join(hosted, worker)
-        hosted.round.join(handle, worker)
-        return m.Number(int(is_elsewhere))
-    if message.what == "leave":
-        link.session.leave(hosted, worker)
-        return m.Number(0)
-    if message.what == "num_accepted":
-        return m.Number(hosted.round.num_accepted(handle, worker))
-    m.check(message.what == "last_sequence", "expected 'join', 'leave', 'last_sequence' or 'num_accepted'")
-    return m.Number(hosted.round.last_sequence(handle, worker))
+    hosted.round.num_accumulated(handle)  # raises when the handle is closed
+    is_elsewhere = link.session.join(hosted, worker)
+    hosted.round.join(handle, worker)
+    return m.Result(is_elsewhere)
 
 
-def _observe(link: Link, message: m.Observe) -> m.Number:
+def _leave(link: Link, message: m.Leave) -> m.Result:
+    hosted, _ = link.session.get(message.handle)
+    link.session.leave(hosted, _worker(hosted, message.worker))
+    return m.Result(None)
+
+
+def _get_state(link: Link, message: m.GetState) -> tuple[m.State, int]:
     hosted, handle = link.session.get(message.handle)
-    hosted.round.observe(handle, message.num_rounds)
-    return m.Number(0)
+    return pack(hosted.host.state(handle))
 
 
-def _load_state(link: Link, message: m.LoadState) -> m.Number | m.Reclaimed:
+def _wait_published(link: Link, message: m.WaitPublished) -> m.Result:
+    hosted, handle = link.session.get(message.handle)
+    wait = hosted.round.publication.wait
+    return m.Result(_in_slices(link, Deadline(message.timeout), lambda part: wait(handle, message.step, part)))
+
+
+def _load_state(link: Link, message: m.LoadState) -> m.Result | m.Reclaimed:
     link.deadline = None
     hosted, handle = link.session.get(message.handle)
     memory = link.blocks.take_back(message.block)
@@ -328,7 +293,7 @@ def _load_state(link: Link, message: m.LoadState) -> m.Number | m.Reclaimed:
         return m.Reclaimed(link.blocks.reclaimed())
     state = unpack(memory, message.table_bytes)
     hosted.host.load_state(handle, state)
-    return m.Number(0)
+    return m.Result(0)
 
 
 def _look(link: Link, message: m.Look) -> m.Overviews:
@@ -345,12 +310,11 @@ ANSWERS: dict[type, Callable[[Any, Any], Any]] = {
     m.Cancel: _cancel,
     m.Acknowledge: _acknowledge,
     m.Retract: _retract,
-    m.Ask: _ask,
-    m.SetStep: _set_step,
-    m.Publish: _publish,
+    m.Control: _control,
+    m.Join: _join,
+    m.Leave: _leave,
     m.WaitPublished: _wait_published,
-    m.Member: _member,
-    m.Observe: _observe,
+    m.GetState: _get_state,
     m.LoadState: _load_state,
     m.Look: _look,
 }

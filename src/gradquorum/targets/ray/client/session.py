@@ -17,6 +17,7 @@ from queue import SimpleQueue
 from typing import Any, NoReturn
 
 from gradquorum.core.errors import ClosedError, GradQuorumError, ResourceExhaustedError, UnavailableError
+from gradquorum.core.host.control import Operation
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.system.clock import Deadline, monotonic
@@ -31,8 +32,6 @@ _RETRY_SECONDS = 0.1
 _LOOK_SECONDS = 1.0
 """How long a call may take before we look whether there is a connection still."""
 
-_ONCE = ("discard", "load_state")
-"""What is not asked for again if nobody knows whether it was done."""
 
 _clients: dict[str, Client] = {}
 """By shared name. What makes an entry holds the lock of its name."""
@@ -212,10 +211,14 @@ class Client:
         if not self._is_connected:
             raise UnavailableError("the connection to Ray that this handle was made over has ended; make a new handle")
 
-    def ask(self, number: int, what: str, *arguments: Any) -> Any:
+    def ask(self, number: int, what: str, *arguments: Any, once: bool = False) -> Any:
         """Make a call about a handle, again if a round was void meanwhile, and return the answer."""
         ask = self.coordinator.ask.remote
-        return self.call_with_retry(lambda seen: ask(self.token, seen, number, what, *arguments), once=what in _ONCE)
+        return self.call_with_retry(lambda seen: ask(self.token, seen, number, what, *arguments), once=once)
+
+    def control(self, number: int, operation: Operation[Any]) -> Any:
+        """Run a control operation on a handle, and return the coordinator's answer."""
+        return self.ask(number, "control", operation, once=not operation.is_idempotent)
 
     def call_with_retry(
         self, call: Callable[[int], Any], on_void: Callable[[], None] | None = None, *, once: bool = False

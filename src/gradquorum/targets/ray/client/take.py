@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from gradquorum.core.errors import GradQuorumError, ResourceExhaustedError, UnavailableError
+from gradquorum.core.host.control import GetWaitStats
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.rounds.records import Merged
 from gradquorum.core.system.threads import Daemon
@@ -155,7 +156,7 @@ class Taker:
                 return self._client.get(call, timeout=min(wait.log_after, _LOOK_UP_SECONDS))
             except GetTimeoutError:
                 if wait.is_due():
-                    log_waiting(lambda: self._client.ask(self._number, "figures"), num_required, wait)
+                    log_waiting(lambda: self._client.control(self._number, GetWaitStats()), num_required, wait)
 
     def _merge(self, seen: int, detached: Detached) -> Merged | Void:
         """Have the shards merge a round, and return it as one."""

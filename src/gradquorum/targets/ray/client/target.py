@@ -8,16 +8,16 @@ import functools
 import threading
 import weakref
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.errors import ClosedError, InvalidArgumentError, UnavailableError
+from gradquorum.core.host.control import IsClosed, LastSequence, NumUndelivered, Operation, PublishedStep
 from gradquorum.core.inputs.specs import DenseSpec, RoundSpec
 from gradquorum.core.inputs.staleness import to_words
 from gradquorum.core.inputs.validation import CheckedGradient, plain_sparse
-from gradquorum.core.rounds.arrivals import ArrivalReport
 from gradquorum.core.rounds.records import ApplyOptions, Merged
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.interface import AbstractTarget
@@ -26,7 +26,7 @@ from gradquorum.targets.ray.client.session import Client, client_for, drop, time
 from gradquorum.targets.ray.client.take import Taker
 from gradquorum.targets.ray.client.unpickling import attach_unpickled
 from gradquorum.targets.ray.options import Target
-from gradquorum.targets.ray.protocol.messages import Opened, Standing
+from gradquorum.targets.ray.protocol.messages import Opened
 from gradquorum.targets.ray.protocol.sharding import own
 
 T = TypeVar("T")
@@ -128,39 +128,32 @@ class RayTarget(AbstractTarget):
         self._check_open()
         return self._taker.submit_take(num_required, timeout, exact, build)
 
-    # All the rest is the round's own
+    # Everything else
 
-    def _ask(self, what: str, *arguments: Any) -> Any:
+    def control(self, operation: Operation[T]) -> T:
         self._check_open()
-        return self._client.ask(self._number, what, *arguments)
+        if isinstance(operation, NumUndelivered):
+            self._taker.reclaim()
+        answer: Any = self._client.control(self._number, operation)
+        # This process knows of rounds that its takes have kept, and of gradients that a rollback has lost.
+        match operation:
+            case NumUndelivered():
+                answer += self._taker.num_kept
+            case PublishedStep():
+                self._report()
+            case LastSequence(worker):
+                self._client.losses.take_over(worker, answer, threading.get_ident())
+                self._report(worker)
+                answer = answer.sequence
+        return cast(T, answer)
 
-    def _ask_number(self, what: str, *arguments: Any) -> int:
-        """Ask for what is a number."""
-        number: int = self._ask(what, *arguments)
-        return number
+    def _ask(self, what: str, *arguments: Any, once: bool = False) -> Any:
+        self._check_open()
+        return self._client.ask(self._number, what, *arguments, once=once)
 
     def _report(self, worker: int | str | None = None) -> None:
         """Raise if something is lost of a worker, or with None of those that this thread has offered for."""
         self._client.losses.report(self._client.reason, worker)
-
-    def num_accumulated(self) -> int:
-        return self._ask_number("num_accumulated")
-
-    @property
-    def global_step(self) -> int:
-        return self._ask_number("global_step")
-
-    def set_global_step(self, step: int) -> int:
-        return self._ask_number("set_global_step", step)
-
-    @property
-    def published_step(self) -> int:
-        step: int = self._ask("published_step")
-        self._report()
-        return step
-
-    def publish(self, step: int | None, *, only_raise: bool = False) -> int:
-        return self._ask_number("publish", step, only_raise)
 
     def wait_published(self, step: int, timeout: float | None) -> int:
         self._check_open()
@@ -184,38 +177,6 @@ class RayTarget(AbstractTarget):
         with contextlib.suppress(UnavailableError, ClosedError):  # then it has left already
             self._client.leave(worker)
 
-    def last_sequence(self, worker: int | str) -> int:
-        standing: Standing = self._ask("last_sequence", worker)
-        self._client.losses.take_over(worker, standing, threading.get_ident())
-        self._report(worker)
-        return standing.sequence
-
-    def num_accepted(self, worker: int | str) -> int:
-        return self._ask_number("num_accepted", worker)
-
-    @property
-    def num_workers(self) -> int:
-        return self._ask_number("num_workers")
-
-    @property
-    def num_undelivered(self) -> int:
-        self._taker.reclaim()
-        return self._ask_number("num_undelivered") + self._taker.num_kept
-
-    @property
-    def num_deferred(self) -> int:
-        return self._ask_number("num_deferred")
-
-    def discard(self) -> int:
-        return self._ask_number("discard")
-
-    def observe(self, num_rounds: int | None) -> None:
-        self._ask("observe", num_rounds)
-
-    def arrivals(self) -> ArrivalReport:
-        report: ArrivalReport = self._ask("arrivals")
-        return report
-
     def state(self) -> dict[str, NDArray[Any]]:
         self._taker.reclaim()
         state: dict[str, NDArray[Any]] = self._ask("state")
@@ -223,7 +184,7 @@ class RayTarget(AbstractTarget):
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         self._taker.reclaim()
-        self._ask("load_state", state)
+        self._ask("load_state", state, once=True)
 
     def close(self, for_all: bool) -> int:
         from ray.exceptions import RayError
@@ -241,7 +202,7 @@ class RayTarget(AbstractTarget):
     def closed(self) -> bool:
         if not self._closed and self._client.usable:
             try:
-                self._closed = self._client.ask(self._number, "closed")
+                self._closed = self._client.control(self._number, IsClosed())
             except ClosedError:
                 self._closed = True
             except UnavailableError:

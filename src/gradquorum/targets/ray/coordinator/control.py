@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from gradquorum.core.rounds.arrivals import arrival_report
+from gradquorum.core.host.control import Discard, LastSequence, Operation
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import Deadline
@@ -23,37 +23,18 @@ class Answers:
         self._life = life
         self._leases = leases
 
-    async def figures(self, session: Session, handle: Handle) -> Any:
-        return self._life.host.round.wait_stats()
-
-    async def num_accumulated(self, session: Session, handle: Handle) -> int:
-        return self._life.host.round.num_accumulated(handle)
-
-    async def global_step(self, session: Session, handle: Handle) -> int:
-        return self._life.host.round.step
-
-    async def published_step(self, session: Session, handle: Handle) -> int:
-        return self._life.host.round.publication.step
-
-    async def num_workers(self, session: Session, handle: Handle) -> int:
-        return self._life.host.round.num_workers
-
-    async def num_undelivered(self, session: Session, handle: Handle) -> int:
-        return self._life.host.round.num_undelivered
-
-    async def num_deferred(self, session: Session, handle: Handle) -> int:
-        return self._life.host.round.num_deferred
-
-    async def closed(self, session: Session, handle: Handle) -> bool:
-        return handle.closed
-
-    async def set_global_step(self, session: Session, handle: Handle, step: int) -> int | Void:
-        before = self._life.host.round.set_step(handle, step)
-        return before if await self._life.record() else self._life.void()
-
-    async def publish(self, session: Session, handle: Handle, step: int | None, only_raise: bool) -> int | Void:
-        published = self._life.host.round.publish(handle, step, only_raise=only_raise)
-        return published if await self._life.record() else self._life.void()
+    async def control(self, session: Session, handle: Handle, operation: Operation[Any]) -> Any:
+        """Run a control operation. Two of them also concern the rollback point."""
+        if isinstance(operation, LastSequence):
+            return await self._standing(handle, operation.worker)
+        round_ = self._life.host.round
+        if isinstance(operation, Discard):
+            snapshot, serial = round_.snapshot(handle), round_.serial
+            result = operation.run(round_, handle)
+            self._life.ground.settle([*snapshot.log, *snapshot.deferred], serial, None, is_final=True)
+        else:
+            result = operation.run(round_, handle)
+        return result if not operation.mutates or await self._life.record() else self._life.void()
 
     async def wait_published(self, session: Session, handle: Handle, step: int, timeout: float | None) -> Any:
         publication = self._life.host.round.publication
@@ -69,7 +50,7 @@ class Answers:
         self._life.host.round.join(handle, worker)
         self._leases.watch(worker, call[0])
 
-    async def last_sequence(self, session: Session, handle: Handle, worker: Worker) -> Standing | Void:
+    async def _standing(self, handle: Handle, worker: Worker) -> Standing | Void:
         round_ = self._life.host.round
         sequence, snapshot = round_.last_sequence(handle, worker), round_.snapshot(handle)
         undelivered = self._life.ground.unknown_of(worker)
@@ -79,21 +60,6 @@ class Answers:
         standing = Standing(sequence, undelivered, self._life.incarnation)
         saving = self._life.saving
         return standing if saving is None or await saving.settle() else self._life.void()
-
-    async def num_accepted(self, session: Session, handle: Handle, worker: Worker) -> int:
-        return self._life.host.round.num_accepted(handle, worker)
-
-    async def observe(self, session: Session, handle: Handle, num_rounds: int | None) -> None:
-        self._life.host.round.observe(handle, num_rounds)
-
-    async def arrivals(self, session: Session, handle: Handle) -> Any:
-        return arrival_report(self._life.host.round.arrival_times(handle))
-
-    async def discard(self, session: Session, handle: Handle) -> int | Void:
-        snapshot, serial = self._life.host.round.snapshot(handle), self._life.host.round.serial
-        count = self._life.host.round.discard(handle)
-        self._life.ground.settle([*snapshot.log, *snapshot.deferred], serial, None, is_final=True)
-        return count if await self._life.record() else self._life.void()
 
     async def state(self, session: Session, handle: Handle) -> Any:
         return await self._life.in_thread(self._life.host.state, handle)

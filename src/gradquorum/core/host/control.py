@@ -1,0 +1,163 @@
+"""The control operations: every short call on a round other than applies and takes, each defined once.
+
+An operation is a record of its arguments with a `run` method, and every target carries any of them to its round:
+`AbstractTarget.control`. A server checks the arguments of a client against the annotations of the fields, so give each
+the narrowest type. Fields are numbers, flags, None or a worker; `run` never waits, and its annotation is the type that
+a server's reply is decoded to.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, ClassVar, Generic, TypeVar
+
+from msgspec import Meta, Struct
+
+from gradquorum.core.rounds.arrivals import ArrivalReport, arrival_report
+from gradquorum.core.rounds.membership import Worker
+from gradquorum.core.rounds.records import WaitStats
+from gradquorum.core.rounds.round import MAX_STEP, Round
+from gradquorum.core.rounds.waiters import Handle
+
+T = TypeVar("T")
+
+Step = Annotated[int, Meta(ge=-MAX_STEP - 1, le=MAX_STEP)]
+Count = Annotated[int, Meta(ge=1, le=MAX_STEP)]
+
+
+class Operation(Struct, Generic[T], frozen=True, array_like=True, forbid_unknown_fields=True):
+    """A control operation whose result is a `T`."""
+
+    mutates: ClassVar[bool] = False
+    """Whether it changes what a checkpoint holds. A target that saves its round does so before it replies."""
+    is_idempotent: ClassVar[bool] = True
+    """Whether a target may send it again when the reply was lost."""
+
+    def run(self, round_: Round, handle: Handle) -> T:
+        """Carry it out where the round lives."""
+        raise NotImplementedError
+
+
+class NumAccumulated(Operation[int], frozen=True):
+    """The number of gradients in the open round."""
+
+    def run(self, round_: Round, handle: Handle) -> int:
+        return round_.num_accumulated(handle)
+
+
+class NumAccepted(Operation[int], frozen=True):
+    """The number of gradients of one worker in the open round."""
+
+    worker: Worker
+
+    def run(self, round_: Round, handle: Handle) -> int:
+        return round_.num_accepted(handle, self.worker)
+
+
+class NumDeferred(Operation[int], frozen=True):
+    """The number of late gradients that wait for the next round."""
+
+    def run(self, round_: Round, handle: Handle) -> int:
+        return round_.num_deferred
+
+
+class NumUndelivered(Operation[int], frozen=True):
+    """The number of rounds whose take was interrupted."""
+
+    def run(self, round_: Round, handle: Handle) -> int:
+        return round_.num_undelivered
+
+
+class NumWorkers(Operation[int], frozen=True):
+    """The number of live workers."""
+
+    def run(self, round_: Round, handle: Handle) -> int:
+        return round_.num_workers
+
+
+class LastSequence(Operation[int], frozen=True):
+    """The highest sequence number of a worker that has been judged, or -1."""
+
+    worker: Worker
+
+    def run(self, round_: Round, handle: Handle) -> int:
+        return round_.last_sequence(handle, self.worker)
+
+
+class GlobalStep(Operation[int], frozen=True):
+    """The round's step."""
+
+    def run(self, round_: Round, handle: Handle) -> int:
+        return round_.step
+
+
+class SetGlobalStep(Operation[int], frozen=True):
+    """Set the round's step, and return the one before."""
+
+    mutates = True
+    step: Step
+
+    def run(self, round_: Round, handle: Handle) -> int:
+        return round_.set_step(handle, self.step)
+
+
+class PublishedStep(Operation[int], frozen=True):
+    """The step of the parameters that workers can read."""
+
+    def run(self, round_: Round, handle: Handle) -> int:
+        return round_.publication.step
+
+
+class Publish(Operation[int], frozen=True):
+    """Publish a step, by default the round's, and return the published one."""
+
+    mutates = True
+    step: Step | None
+    only_raise: bool = False
+    """Whether to ignore a step below the published one or above the round's."""
+
+    def run(self, round_: Round, handle: Handle) -> int:
+        return round_.publish(handle, self.step, only_raise=self.only_raise)
+
+
+class Discard(Operation[int], frozen=True):
+    """Drop the accumulated and the deferred gradients, and return how many there were."""
+
+    mutates = True
+    is_idempotent = False  # a second one would drop what has come since
+
+    def run(self, round_: Round, handle: Handle) -> int:
+        return round_.discard(handle)
+
+
+class ObserveArrivals(Operation[None], frozen=True):
+    """Start a new record of the arrival times of so many rounds; None stops recording."""
+
+    num_rounds: Count | None
+
+    def run(self, round_: Round, handle: Handle) -> None:
+        round_.observe(handle, self.num_rounds)
+
+
+class ReportArrivals(Operation[ArrivalReport], frozen=True):
+    """The report on the recorded arrival times."""
+
+    def run(self, round_: Round, handle: Handle) -> ArrivalReport:
+        return arrival_report(round_.arrival_times(handle))
+
+
+class GetWaitStats(Operation[WaitStats], frozen=True):
+    """The figures for the log line of a take that has waited long."""
+
+    def run(self, round_: Round, handle: Handle) -> WaitStats:
+        return round_.wait_stats()
+
+
+class IsClosed(Operation[bool], frozen=True):
+    """Whether the handle has been closed, as by another one's ``close(for_all=True)``."""
+
+    def run(self, round_: Round, handle: Handle) -> bool:
+        return handle.closed
+
+
+OPERATIONS = {kind.__name__: kind for kind in Operation.__subclasses__()}
+"""All of them, by the names under which they travel."""

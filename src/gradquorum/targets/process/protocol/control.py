@@ -1,0 +1,54 @@
+"""Control operations as messages, and back. Nothing here knows a single one of them."""
+
+from __future__ import annotations
+
+import functools
+import typing
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import msgspec
+
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.host.control import OPERATIONS, Operation
+from gradquorum.core.rounds.membership import Worker
+from gradquorum.targets.codec import to_worker
+from gradquorum.targets.process.protocol import messages as m
+
+T = TypeVar("T")
+
+
+def to_control(handle: int, operation: Operation[Any]) -> m.Control:
+    """Return the request for an operation."""
+    arguments = [to_worker(value) if _needs_bytes(value) else value for value in msgspec.structs.astuple(operation)]
+    return m.Control(handle, type(operation).__name__, tuple(arguments))
+
+
+def _needs_bytes(value: object) -> bool:
+    """Tell whether it is the name of a worker that msgpack might not hold."""
+    return isinstance(value, str) or (isinstance(value, int) and not -(2**63) <= value < 2**63)
+
+
+def from_control(message: m.Control, read_worker: Callable[[bytes], Worker]) -> Operation[Any]:
+    """Return the operation of a request, its arguments checked against its fields.
+
+    Raises:
+        InvalidArgumentError: there is no such operation.
+        msgspec.ValidationError: the arguments do not fit it.
+    """
+    kind = OPERATIONS.get(message.name)
+    if kind is None:
+        raise InvalidArgumentError(f"message: expected one of {sorted(OPERATIONS)}, got {message.name!r}")
+    arguments = [read_worker(value) if isinstance(value, bytes) else value for value in message.arguments]
+    return msgspec.convert(arguments, kind)
+
+
+def from_result(operation: Operation[T], reply: m.Result) -> T:
+    """Return what an operation has returned in the server."""
+    result: T = msgspec.convert(reply.value, _result_type(type(operation).__name__))
+    return result
+
+
+@functools.cache
+def _result_type(name: str) -> Any:
+    return typing.get_type_hints(OPERATIONS[name].run)["return"]

@@ -1,0 +1,42 @@
+"""The examples in docstrings print what they say.
+
+They are read from the source: doctest's own finder passes over a class that names another module as its own, as the
+public ones do.
+"""
+
+import ast
+import doctest
+import importlib
+from pathlib import Path
+
+import pytest
+
+import gradquorum as gq
+
+PACKAGE = Path(gq.__file__).parent
+ADAPTERS = ("torch", "jax", "tensorflow")
+
+
+def examples():
+    for file in sorted(PACKAGE.rglob("*.py")):
+        source, parts = file.read_text(encoding="utf-8"), file.relative_to(PACKAGE).with_suffix("").parts
+        module = ".".join(["gradquorum", *parts]).removesuffix(".__init__")
+        for node in ast.walk(ast.parse(source)) if ">>>" in source else ():
+            is_documented = isinstance(node, (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef))
+            if is_documented and ">>>" in (text := ast.get_docstring(node) or ""):
+                marks = [pytest.mark.frameworks] if parts[0] in ADAPTERS else []
+                yield pytest.param(module, text, id=f"{module}.{getattr(node, 'name', '')}", marks=marks)
+
+
+EXAMPLES = list(examples())
+
+
+def test_examples_are_found():
+    assert len(EXAMPLES) >= 40
+
+
+@pytest.mark.parametrize(("module", "text"), EXAMPLES)
+def test_example_prints_what_it_says(module, text):
+    names = dict(vars(importlib.import_module(module)))
+    runner = doctest.DocTestRunner(optionflags=doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE)
+    assert runner.run(doctest.DocTestParser().get_doctest(text, names, module, None, 0)).failed == 0

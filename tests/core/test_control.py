@@ -1,0 +1,51 @@
+"""A control operation is defined once: it reaches the round of a server without any code of its own."""
+
+import sys
+
+import msgspec
+import pytest
+
+import gradquorum as gq
+from gradquorum.core.host import control
+from gradquorum.core.rounds.round import Round
+from gradquorum.core.rounds.waiters import Handle
+from gradquorum.targets.codec import from_worker
+from gradquorum.targets.process.protocol import messages as m
+from gradquorum.targets.process.protocol.control import from_control
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="servers need Linux")
+@pytest.mark.parametrize("worker", ["w\udcff", "7", 7, 2**70])
+def test_new_operation_travels_with_its_arguments_and_its_result(monkeypatch, server, worker):
+    class Ahead(control.Operation[tuple[int, bool]], frozen=True):
+        worker: int | str
+        steps: control.Count
+
+        def run(self, round_: Round, handle: Handle) -> tuple[int, bool]:
+            return round_.step + self.steps, self.worker == worker
+
+    monkeypatch.setitem(control.OPERATIONS, "Ahead", Ahead)
+    with gq.SparseConditionalAccumulator("float32", target=server.address) as acc:
+        acc.set_global_step(5)
+        assert acc._target.control(Ahead(worker, 2)) == (7, True)
+
+
+@pytest.mark.parametrize(
+    ("name", "arguments"),
+    [
+        ("SetGlobalStep", ()),
+        ("SetGlobalStep", (1, 2)),
+        ("SetGlobalStep", (1.5,)),
+        ("SetGlobalStep", (b"i%x" % 2**63,)),
+        ("ObserveArrivals", (0,)),
+        ("LastSequence", (None,)),
+    ],
+)
+def test_server_refuses_arguments_that_do_not_fit_the_fields(name, arguments):
+    with pytest.raises(msgspec.ValidationError):
+        from_control(m.Control(0, name, arguments), from_worker)
+
+
+def test_server_refuses_an_unknown_operation():
+    with pytest.raises(gq.InvalidArgumentError, match="got 'Operation'"):
+        from_control(m.Control(0, "Operation"), from_worker)
