@@ -1,4 +1,4 @@
-"""`python -m benchmarks`: runs the questions, prints a table for each and one of all floors."""
+"""`python -m benchmarks`: runs the questions, prints the tables of each and a summary."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ import importlib
 import json
 import time
 import warnings
+from dataclasses import asdict
 from pathlib import Path
 
 from benchmarks import docs, plot
 from benchmarks.cases import CASES
-from benchmarks.report import Options, environment, environment_line, floors_summary, floors_table
+from benchmarks.report import Options, environment, environment_line
 from gradquorum.core.engine import available_engines
 
 QUESTIONS = (
@@ -36,14 +37,14 @@ def parse() -> argparse.Namespace:
     parser.add_argument(
         "--only", nargs="+", metavar="NAME", choices=names, help=f"questions or cases of shapes: {', '.join(names)}"
     )
-    parser.add_argument("--quick", action="store_true", help="fewer repetitions: under a minute in all")
+    parser.add_argument("--quick", action="store_true", help="fewer repetitions")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write all figures")
     parser.add_argument("--plot", metavar="FILE", help="draw the shapes as .svg or .png (needs matplotlib)")
     parser.add_argument(
         "--profile", action="store_true", help="show where the time of one-row calls and of the shapes goes"
     )
     parser.add_argument(
-        "--engines", nargs="+", choices=available_engines(), help="engines; the first is judged (default: the best one)"
+        "--engines", nargs="+", choices=available_engines(), help="ratios are to the first (default: the best one)"
     )
     parser.add_argument(
         "--write-docs",
@@ -73,17 +74,19 @@ def main() -> None:
         reports[question] = importlib.import_module(f"benchmarks.bench_{question}").run(options)
         reports[question].show()
         print(f"({question}: {time.monotonic() - start:.0f} s)", flush=True)
-    floors = [floor for report in reports.values() for floor in report.floors]
-    if floors:
-        print(f"\n## Floors\n\n{floors_table(floors)}\n{floors_summary(floors)}")
-    result = {"environment": env, "quick": options.quick, "floors": [floor.to_json() for floor in floors]}
-    result["questions"] = {name: {"title": r.title, **r.data} for name, r in reports.items()}
-    text = json.dumps(result, indent=1) + "\n"
+    result = {
+        "environment": env,
+        "quick": options.quick,
+        "figures": {name: [asdict(figure) for figure in report.figures] for name, report in reports.items()},
+        "questions": {name: {"title": report.title, **report.data} for name, report in reports.items()},
+    }
+    if summary := docs.summary(result):
+        print(f"\n## Summary\n\n{summary}")
     if arguments.json:
-        arguments.json.write_text(text)
+        arguments.json.write_text(json.dumps(result, indent=1) + "\n")
         print(f"written: {arguments.json}")
     if arguments.write_docs:
-        print("written:", *docs.write(env, options.quick, reports, floors, text))
+        print("written:", *docs.write(result))
     if arguments.plot and "shapes" in reports:
         print(plot.draw(reports["shapes"].data, arguments.plot))
 

@@ -16,16 +16,13 @@ import gradquorum as gq
 from benchmarks.bench_memory import resident_bytes
 from benchmarks.cases import CASES
 from benchmarks.measure import Timing, cell, digits, interleave, no_garbage_collection, ratios
-from benchmarks.report import Floor, Options, Report, table
+from benchmarks.report import Figure, Options, Report, table
 
 MICROSECOND, MIB = 1e-6, 2**20
-MOST_IN, MOST_OUT = 6.0, 12.0
 NUM_BLOCKS = 15
 NUM_MICRO_BATCHES = 32
 NUM_RUNS = 3
 OWN, BY_HAND = "torch's own accumulation", "cat, unique, index_add_"
-LEAST_RATIO = {OWN: 30.0, BY_HAND: 2.0}
-MOST_MEMORY = 1 / 3
 
 Job = Callable[[], Any]
 
@@ -35,9 +32,6 @@ def run(options: Options) -> Report:
     report = Report(f"PyTorch: gradients in and out, and {NUM_MICRO_BATCHES} micro-batches ({engine} engine)")
     if importlib.util.find_spec("torch") is None:
         report.text.append("left out: torch is not installed (RIVALS=1)\n")
-        names = ["torch gradient in", "torch gradient out"]
-        names += [f"micro-batches: {rival} / ours" for rival in LEAST_RATIO]
-        report.floors = [Floor(name, None, 1.0) for name in [*names, "micro-batches: our peak memory / torch's own"]]
         return report
     _crossings(report, engine, options.quick)
     _micro_batches(report, options.quick)
@@ -79,12 +73,10 @@ def _crossings(report: Report, engine: str, quick: bool) -> None:
                 laps[name][0].append(statistics.median(applies) / MICROSECOND)
                 laps[name][1].append(statistics.median(takes) / MICROSECOND)
     lines = []
-    for i, (what, most) in enumerate((("in", MOST_IN), ("out", MOST_OUT))):
+    for i, what in enumerate(("in", "out")):
         extra = [tensor - array for tensor, array in zip(laps["tensors"][i], laps["arrays"][i], strict=True)]
         lines.append([what, cell(laps["arrays"][i]), cell(laps["tensors"][i]), cell(extra)])
-        report.floors.append(
-            Floor(f"torch gradient {what}", statistics.median(extra), most, at_least=False, unit="us", samples=extra)
-        )
+        report.figures.append(Figure.of(f"one row {what}, as a tensor instead of arrays, us more", extra))
         report.data[what] = {"arrays_us": laps["arrays"][i], "tensors_us": laps["tensors"][i]}
     report.text.append(table(["one row of 16, us", "arrays", "tensors", "more"], lines))
 
@@ -196,13 +188,10 @@ def _micro_batches(report: Report, quick: bool) -> None:
             [[name, timing.cell(1e-3), digits(memory[name] / MIB)] for name, timing in timings.items()],
         )
     )
-    for name, least in LEAST_RATIO.items():
-        samples = ratios(timings[name], timings["ours"])
-        report.floors.append(Floor(f"micro-batches: {name} / ours", statistics.median(samples), least, samples=samples))
-    share = memory["ours"] / memory[OWN]
-    report.floors.append(
-        Floor("micro-batches: our peak memory / torch's own", share, round(MOST_MEMORY, 3), at_least=False)
-    )
+    what = f"{NUM_MICRO_BATCHES} micro-batches of raw"
+    for name in (OWN, BY_HAND):
+        report.figures.append(Figure.of(f"{what}: {name} / ours", ratios(timings[name], timings["ours"])))
+    report.figures.append(Figure(f"{what}: our peak memory / torch's own", memory["ours"] / memory[OWN]))
     report.data["micro_batches"] = {name: _json(timing, memory[name]) for name, timing in timings.items()}
 
 

@@ -9,7 +9,7 @@ import numpy as np
 from benchmarks.bench_shapes import prepare_ours
 from benchmarks.cases import Gradient
 from benchmarks.measure import digits, interleave, ratios
-from benchmarks.report import Options, Report, table
+from benchmarks.report import Figure, Options, Report, table
 from benchmarks.rivals import Job
 
 ROWS, DIM, NUM_GRADIENTS = 16_384, 64, 8
@@ -44,7 +44,7 @@ def prepare_dense(gradients: list[Gradient]) -> Job:
 def run(options: Options) -> Report:
     engine = options.engines[0]
     report = Report(f"Density: {NUM_GRADIENTS} gradients that touch a share of {ROWS:,} x {DIM} rows ({engine} engine)")
-    rows, crossover = [], None
+    rows, slowdowns, crossover = [], [], None
     for share in SHARES:
         gradients = gradients_touching(share)
         jobs = {"copy": prepare_ours(gradients, engine, True), "lend": prepare_ours(gradients, engine, False)}
@@ -53,6 +53,7 @@ def run(options: Options) -> Report:
         num_rows = NUM_GRADIENTS * len(gradients[0][0])
         each = [digits(timing.median / num_rows * 1e9) for timing in timings.values()]
         rows.append([f"{share:.0%}", *(timing.cell(1e-3) for timing in timings.values()), *each])
+        slowdowns.append(timings["dense NumPy table"].median / timings["copy"].median)
         if statistics.median(ratios(timings["dense NumPy table"], timings["copy"])) >= 1:
             crossover = None
         elif crossover is None:
@@ -62,5 +63,6 @@ def run(options: Options) -> Report:
     report.text.append(table(["touched", *(f"{n}, ms" for n in names), *(f"{n}, ns/row" for n in names)], rows))
     where = "nowhere" if crossover is None else f"from {crossover:.0%} of the rows on"
     report.text.append(f"The dense table is faster: {where}.")
+    report.figures = [Figure("dense NumPy table / ours, least for 1 to 100 % of rows touched", min(slowdowns))]
     report.data["crossover"] = crossover
     return report

@@ -10,10 +10,9 @@ import numpy as np
 import gradquorum as gq
 from benchmarks.cases import CASES, Case, Gradient
 from benchmarks.measure import cell, digits, no_garbage_collection
-from benchmarks.report import Floor, Options, Report, table
+from benchmarks.report import Figure, Options, Report, table
 
 NUM_APPLIES = 256
-MOST = 1.2
 
 # The same ids in every gradient: the round's log is compacted again and again.
 SAME_IDS = "same 100 ids"
@@ -53,12 +52,11 @@ def run(options: Options) -> Report:
     rows, half = [], NUM_APPLIES // 2
     for name, rounds in laps.items():
         ratios = [sum(times[half:]) / sum(times[:half]) for times in rounds]
-        ratio = statistics.median(ratios)
         median = statistics.median(lap for times in rounds for lap in times)
         slowest = statistics.median(max(times) for times in rounds)
         worst = max(max(times) for times in rounds)
         rows.append([name, cell(ratios), *(digits(x * 1e6) for x in (median, slowest, worst))])
-        report.floors.append(Floor(f"{name}: applies 129-256 / 1-128", ratio, MOST, at_least=False, samples=ratios))
+        report.figures.append(Figure.of(f"{name}: applies 129-256 / 1-128", ratios))
         report.data[name] = {"ratios": ratios, "median_s": median, "slowest_s": slowest, "slowest_of_all_s": worst}
     headers = ["round", "ratio (quartiles)", "median apply, us", "slowest of a round, us", "slowest of all, us"]
     report.text.append(table(headers, rows))

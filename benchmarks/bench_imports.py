@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import json
 import os
-import statistics
 import subprocess
 import sys
 import tempfile
 
 from benchmarks.measure import cell
-from benchmarks.report import Floor, Options, Report, table
-
-MOST_MILLISECONDS = 100.0
+from benchmarks.report import Figure, Options, Report, table
 
 PROGRAM = """
 import time
@@ -48,7 +45,6 @@ def run(options: Options) -> Report:
     rows = [["import numpy, ms", cell(numpy_ms)], ["then import gradquorum, ms", cell(own_ms)]]
     rows.append(["gradquorum / NumPy", cell(share)])
     report.text.append(table(["what", "median (quartiles)"], rows))
-    median = statistics.median(own_ms)
-    report.floors = [Floor("import beyond NumPy", median, MOST_MILLISECONDS, at_least=False, unit="ms", samples=own_ms)]
+    report.figures = [Figure.of("import, after NumPy, ms", own_ms), Figure.of("import / NumPy's import", share)]
     report.data = {"numpy_ms": numpy_ms, "gradquorum_ms": own_ms}
     return report

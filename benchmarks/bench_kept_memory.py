@@ -14,9 +14,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from benchmarks import rivals
-from benchmarks.measure import digits
-from benchmarks.report import Options, Report, table
+from benchmarks.report import Figure, Options, Report, figures_table
 
 KEEP = {
     "MALLOC_MMAP_MAX_": "0",  # nothing in mappings of its own, which are given back when freed
@@ -27,9 +25,7 @@ SHAPES = ("mid", "large", "many", "wide", "thin", "raw")
 
 
 def run(options: Options) -> Report:
-    report = Report(
-        "The shapes beside rivals whose freed memory is kept (quick run in a process of its own, no floors)"
-    )
+    report = Report("The shapes beside rivals whose freed memory is kept (quick run in a process of its own)")
     shapes = [name for name in SHAPES if name in options.cases] or list(SHAPES)
     if platform.libc_ver()[0] != "glibc":
         report.text.append("left out: the C library is not glibc")
@@ -41,13 +37,9 @@ def run(options: Options) -> Report:
         subprocess.run(
             [*command, "--json", out], cwd=root, env=os.environ | KEEP, stdout=subprocess.DEVNULL, check=True
         )
-        cases = json.loads(out.read_text())["questions"]["shapes"]
-    rows = []
-    for name in shapes:
-        best = cases[name]["best_other"]
-        each = [cases[name][how] for how in ("times_ours_copying", "times_ours_lending")]
-        rows.append([name, best, *(digits(times[best]) for times in each)])
-        rows[-1] += [digits(times[rivals.TENSORFLOW]) if rivals.TENSORFLOW in times else "-" for times in each]
-        report.data[name] = cases[name]
-    report.text.append(table(["case", "best other", "other / copy", "other / lend", "TF / copy", "TF / lend"], rows))
+        result = json.loads(out.read_text())
+    figures = [Figure(**figure) for figure in result["figures"]["shapes"]]
+    report.figures = [figure for figure in figures if figure.what.startswith(("TF op", "best other"))]
+    report.text.append(figures_table(report.figures))
+    report.data = {name: result["questions"]["shapes"][name] for name in shapes}
     return report

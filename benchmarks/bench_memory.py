@@ -19,7 +19,7 @@ import numpy as np
 import gradquorum as gq
 from benchmarks.cases import Case
 from benchmarks.measure import digits
-from benchmarks.report import Floor, Options, Report, table
+from benchmarks.report import Figure, Options, Report, table
 
 MIB = 2**20
 PAGE_BYTES = resource.getpagesize()
@@ -100,14 +100,10 @@ def run(options: Options) -> Report:
         ["2,560 rows of a 793,471 x 512 table: grown, the rows, the table", _mib(*large.values())],
     ]
     report.text.append(table(["what", "got"], rows))
-    # Three times the distinct rows and 1 MiB is what the library promises.
-    most_large = (3 * large["rows"] + MIB) / large["rows"]
-    report.floors = [
-        Floor("growing round: applies 49-64 / 1-16", statistics.median(growth), 1.2, at_least=False, samples=growth),
-        Floor("same 100 ids: memory grown", same["grown"] / MIB, 1.5, at_least=False, unit="MiB"),
-        Floor(
-            "rows of a large table: grown / rows", large["grown"] / large["rows"], round(most_large, 2), at_least=False
-        ),
+    report.figures = [
+        Figure.of("growing round: applies 49-64 / 1-16", growth),
+        Figure("same 100 ids: memory grown, MiB", same["grown"] / MIB),
+        Figure("few rows of a large table: memory grown / their size", large["grown"] / large["rows"]),
     ]
     report.data = {"growing_round": growth, "same_ids": same, "large_table": large}
     return report

@@ -12,12 +12,10 @@ import numpy as np
 import gradquorum as gq
 from benchmarks.cases import CASES, Case, Gradient
 from benchmarks.measure import Timing, digits, interleave
-from benchmarks.report import Floor, Options, Report, table
+from benchmarks.report import Figure, Options, Report, table
 
 NUM_THREADS = 8
 PER_THREAD = 16
-LEAST_SHARE = 0.9
-MOST_IDLE_MEDIANS = 20.0
 
 
 def run_threads(jobs: Sequence[Callable[[], None]]) -> float:
@@ -136,12 +134,11 @@ def run(options: Options) -> Report:
     ]
     report.text.append("A 4 kB apply while a take merges 128 MB on one thread:\n")
     report.text.append(table(["run", "idle median, us", "99th percentile, us", "ratio", "applies"], rows))
-    ratio = statistics.median(p99 / idle for idle, p99, _ in runs)
 
     report.text.append(merge_threads(engine, gradients, options.quick, report))
-    report.floors = [
-        Floor("eight appliers' speed-up / plain copy's", ups["apply"] / ups["copy"], LEAST_SHARE),
-        Floor("4 kB apply beside a merge: p99 / idle median", ratio, MOST_IDLE_MEDIANS, at_least=False),
+    report.figures = [
+        Figure("speed-up of eight applying threads / that of plain copies", ups["apply"] / ups["copy"]),
+        Figure.of("4 kB apply beside a merge: 99th percentile / idle median", [p99 / idle for idle, p99, _ in runs]),
     ]
     report.data |= {name: timing.to_json() for name, timing in timings.items()}
     report.data["beside_a_merge"] = runs

@@ -19,7 +19,7 @@ import gradquorum as gq
 from benchmarks.cases import Case
 from benchmarks.crew import Crew, end, receive, start
 from benchmarks.measure import Timing, digits
-from benchmarks.report import Floor, Options, Report, table
+from benchmarks.report import Figure, Options, Report, table
 
 CASES = [Case("256 x 32", 256, 32, 2, 100_000), Case("4096 x 64", 4096, 64, 2, 1_000_000)]
 NUM_TOGETHER = 32
@@ -30,11 +30,7 @@ SPEED_UP_CASES = {
 }
 """In training, each gradient is another. One that is sent again and again is copied out of the worker's cache, and the
 server merges it with its like every few applies: that is no worker's life, but the hardest case for the server."""
-LEAST_TIMES_FASTER = {"256 x 32": 15.0, "4096 x 64": 8.0}
-LEAST_SHARE = 0.85
 NUM_IDLE = 200
-MOST_IDLE_SHARE = 0.01
-"""Of one core: what the clock of a process can tell from nothing."""
 
 Job = tuple[Callable[[], Any], Callable[[], Any]]
 
@@ -59,9 +55,9 @@ def prepare_copy(case: Case, index: int) -> Job:
     return lambda: np.copyto(*next(pairs)), lambda: None
 
 
-def latencies(engine: str, quick: bool, report: Report) -> list[Floor]:
+def latencies(engine: str, quick: bool, report: Report) -> list[Figure]:
     """Time applies by two workers at once, ours and TensorFlow's in turns."""
-    floors, rows = [], []
+    figures, rows = [], []
     with_tensorflow = importlib.util.find_spec("tensorflow") is not None
     if not with_tensorflow:
         report.text.append("left out: TF parameter server (tensorflow is not installed)\n")
@@ -82,13 +78,13 @@ def latencies(engine: str, quick: bool, report: Report) -> list[Floor]:
             p99 = float(np.quantile(seconds, 0.99))
             rows.append([case.name, name, timing.cell(1e-6), digits(p99 * 1e6), str(len(seconds))])
             report.data[f"{case.name}, {name}"] = timing.to_json() | {"p99_s": p99}
-        ratio = medians["TF, gRPC"] / medians["gradquorum"] if with_tensorflow else None
-        floors.append(
-            Floor(f"apply of {case.name}, two processes: TF, gRPC / ours", ratio, LEAST_TIMES_FASTER[case.name])
-        )
+            figures.append(Figure.of(f"apply of {case.name}, two workers: {name}, us", [s * 1e6 for s in seconds]))
+        if with_tensorflow:
+            ratio = medians["TF, gRPC"] / medians["gradquorum"]
+            figures.append(Figure(f"apply of {case.name}: TF, gRPC / ours", ratio))
     report.text.append("One apply, two worker processes at once:\n")
     report.text.append(table(["gradient", "system", "us (quartiles)", "99th percentile, us", "applies"], rows))
-    return floors
+    return figures
 
 
 def parameter_server(case: Case, stack: ExitStack) -> Crew:
@@ -112,7 +108,7 @@ def _start_parameter_server(case: Case, stack: ExitStack) -> Crew:
     return Crew(tensorflow_ps.prepare_worker, [(cluster, index, case) for index in (0, 1)])
 
 
-def speed_ups(engine: str, quick: bool, report: Report) -> list[Floor]:
+def speed_ups(engine: str, quick: bool, report: Report) -> list[Figure]:
     """Compare how much more two workers with 1 MB gradients get done than one, and how much more plain copies do."""
     rows, shares = [], {}
     for what, case in SPEED_UP_CASES.items():
@@ -125,7 +121,7 @@ def speed_ups(engine: str, quick: bool, report: Report) -> list[Floor]:
     report.data["shares_of_speed_up"] = shares
     report.text.append("1 MB for each gradient, by one worker process and by two; us for one gradient (quartiles):\n")
     report.text.append(table(["", *rates, "speed-up", "that of copies", "share"], rows))
-    return [Floor(f"two workers' speed-up / copies', {what}", share, LEAST_SHARE) for what, share in shares.items()]
+    return [Figure(f"speed-up of two workers / that of plain copies, 1 MB, {what}", x) for what, x in shares.items()]
 
 
 def speed_ups_of(case: Case, engine: str, num_servers: int) -> tuple[dict[str, list[float]], dict[str, list[float]]]:
@@ -174,7 +170,7 @@ def be_idle_clients(connection: Any, address: str, shared_name: str, number: int
         os.waitpid(child, 0)
 
 
-def idle_cost(quick: bool, report: Report) -> Floor:
+def idle_cost(quick: bool, report: Report) -> Figure:
     """Measure the processor time of a server with many clients that do nothing, and with as many that wait."""
     shares = {}
     for what in ("idle", "waiting"):
@@ -191,15 +187,13 @@ def idle_cost(quick: bool, report: Report) -> Floor:
                 end(process, connection)
         report.text.append(f"A server with {NUM_IDLE} {what} clients uses {100 * shares[what]:.2f} % of a core.\n")
     report.data["processor_shares"] = shares
-    return Floor(
-        f"{NUM_IDLE} idle clients: share of a core", shares["idle"], None, MOST_IDLE_SHARE, at_least=False, unit=""
-    )
+    return Figure(f"server with {NUM_IDLE} idle clients, % of a core", 100 * shares["idle"])
 
 
 def run(options: Options) -> Report:
     engine = options.engines[0]
     report = Report(f"Worker processes ({engine} engine)")
-    report.floors = [
+    report.figures = [
         *latencies(engine, options.quick, report),
         *speed_ups(engine, options.quick, report),
         idle_cost(options.quick, report),

@@ -15,13 +15,17 @@ import gradquorum as gq
 from benchmarks.bench_process import parameter_server
 from benchmarks.cases import Case
 from benchmarks.measure import cell, digits
-from benchmarks.report import Floor, Options, Report, table
+from benchmarks.report import Figure, Options, Report, table
 from gradquorum.targets.ray.local_cluster import local_cluster
 
 CASES = [Case("32 kB", 256, 32, 2, 100_000), Case("1 MB", 4096, 64, 2, 1_000_000)]
-LEAST = {"32 kB": 3.0, "1 MB": 1.5}
-LEAST_TWO_SHARDS = 0.6
-LEAST_TENSORFLOW = {"1 MB": 1.0}
+TENSORFLOW_CASES = ("1 MB",)
+COMPARED = {
+    "waiting / one NumPy actor": ("gradquorum, waiting", "one NumPy actor"),
+    "pipelined / one NumPy actor": ("gradquorum, pipelined", "one NumPy actor"),
+    "two shards / one": ("gradquorum, two shards", "gradquorum, pipelined"),
+    "pipelined / TF, gRPC": ("gradquorum, pipelined", "TF, gRPC"),
+}
 PER_TURN = {"32 kB": 120, "1 MB": 48, "nothing": 600}
 LONGER = 3
 """So many times as many gradients go through a pipeline: what it holds at its start and end must not count for much."""
@@ -68,10 +72,8 @@ class Worker:
 
 def run(options: Options) -> Report:
     report = Report("Ray")
-    ratios = [f"{name}, two workers on Ray, pipelined / one NumPy actor" for name in LEAST]
     if importlib.util.find_spec("ray") is None:
         report.text.append("left out: ray is not installed\n")
-        report.floors += [Floor(what, None, floor) for what, floor in zip(ratios, LEAST.values(), strict=True)]
         return report
     with local_cluster(num_cpus=2, object_store_memory=1 << 30) as ray:
         _measure(ray, options, report)
@@ -88,21 +90,27 @@ def _measure(ray: Any, options: Options, report: Report) -> None:
         with ExitStack() as stack:
             rates, in_call = _rates(ray, workers, case, options, stack, with_tensorflow=with_tensorflow)
         medians = {name: statistics.median(found) for name, found in rates.items()}
-        base, piped = medians["one NumPy actor"], medians["gradquorum, pipelined"]
+        base = medians["one NumPy actor"]
         for name, found in rates.items():
             rows.append([case.name, name, cell(found), digits(medians[name] / base)])
         report.data[case.name] = {"gradients_per_s": rates, "gradients_per_call": in_call, **_sizes(case)}
-        what = f"{case.name}, two workers on Ray, pipelined / one NumPy actor"
-        report.floors.append(Floor(what, piped / base, LEAST[case.name]))
-        what = f"{case.name}, two workers on Ray, two shards / one"
-        report.floors.append(Floor(what, medians["gradquorum, two shards"] / piped, LEAST_TWO_SHARDS))
-        if case.name in LEAST_TENSORFLOW:
-            ratio = piped / medians["TF, gRPC"] if with_tensorflow else None
-            what = f"{case.name}, two workers on Ray, pipelined / TF, gRPC"
-            report.floors.append(Floor(what, ratio, LEAST_TENSORFLOW[case.name]))
+        report.figures += figures_of(case.name, rates)
     report.text.append("Two workers at once, each an actor; those of TensorFlow are processes:\n")
     report.text.append(table(["gradient", "system", "gradients/s (quartiles)", "x plain"], rows))
     _commits(ray, workers, report)
+
+
+def figures_of(case: str, rates: dict[str, list[float]]) -> list[Figure]:
+    """Return our rates, and the ratios of rates turn by turn."""
+    figures = [
+        Figure.of(f"{case}, two workers, {how}: gradients/s", rates[f"gradquorum, {how}"])
+        for how in ("waiting", "pipelined")
+    ]
+    for what, (above, below) in COMPARED.items():
+        if below in rates:
+            each = [one / other for one, other in zip(rates[above], rates[below], strict=True)]
+            figures.append(Figure.of(f"{case}, rate: {what}", each))
+    return figures
 
 
 def _rates(
@@ -139,7 +147,7 @@ def _rates(
         "gradquorum, pipelined": ask("pipelined", ours[0]),
         "gradquorum, two shards": ask("pipelined", ours[1]),
     }
-    if with_tensorflow and case.name in LEAST_TENSORFLOW:
+    if with_tensorflow and case.name in TENSORFLOW_CASES:
         crew = stack.enter_context(parameter_server(case, stack))
         systems["TF, gRPC"] = lambda count: max(sum(seconds) for seconds in crew.turn(count))
     count = PER_TURN[case.name]
@@ -178,4 +186,5 @@ def _commits(ray: Any, workers: list[Any], report: Report) -> None:
             acc.discard()
     in_call = 4 * NUM_WORKERS * PER_TURN["nothing"] / calls
     report.data["nothing"] = {"commits_per_s": found[1:], "gradients_per_call": in_call}
+    report.figures.append(Figure.of("gradients without rows, pipelined: gradients/s", found[1:]))
     report.text.append(f"Commits at the coordinator, of gradients without rows, pipelined: {cell(found[1:])} /s\n")

@@ -15,7 +15,7 @@ import numpy as np
 
 import gradquorum as gq
 from benchmarks.measure import Timing, cell, digits, no_garbage_collection
-from benchmarks.report import Floor, Options, Report, table
+from benchmarks.report import Figure, Options, Report, table
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.records import ReducerSpec
 from gradquorum.core.rounds.records import Contribution
@@ -26,7 +26,6 @@ IDS = np.array([3])
 ROW = np.ones((1, 16), np.float32)
 NUM_BLOCKS = 15
 MICROSECOND = 1e-6
-TARGET_MICROSECONDS = 4.0
 LEAST_SECONDS = 1e-8
 """What the clock can tell: a call that seems to take less takes this much."""
 
@@ -171,10 +170,8 @@ def run(options: Options) -> Report:
     )
     for what, name in (("apply", "apply_grad"), ("take", "take_grad")):
         samples = [seconds / MICROSECOND for seconds in timings[name].samples]
-        got = statistics.median(samples)
-        report.floors.append(
-            Floor(f"one-row {what}", got, TARGET_MICROSECONDS, at_least=False, unit="us", samples=samples)
-        )
+        report.figures.append(Figure.of(f"one-row {what}, us", samples))
+    report.figures.append(Figure.of("both / a put and get of `queue.SimpleQueue`", in_queue_pairs))
     report.data = {name: timing.to_json() for name, timing in timings.items()}
     report.data["times a put and get"] = in_queue_pairs
     if options.profile:

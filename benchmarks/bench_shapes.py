@@ -13,32 +13,12 @@ import numpy as np
 import gradquorum as gq
 from benchmarks import phases, rivals
 from benchmarks.cases import CASES, Case, Gradient, row_counts
-from benchmarks.measure import Timing, cell, interleave, ratios
-from benchmarks.report import Floor, Options, Report, table
+from benchmarks.measure import Timing, interleave, ratios
+from benchmarks.report import Figure, Options, Report, table
 
 COPYTO = "np.copyto"
 BUDGET_SECONDS = 12.0
 QUICK_BUDGET_SECONDS = 1.5
-
-# Least ratios, other / ours: (TF op, best other rival).
-FLOORS = {
-    "tiny": (20.0, 2.0),
-    "small": (20.0, 2.0),
-    "mid": (10.0, 1.3),
-    "large": (20.0, 2.0),
-    "many": (100.0, 2.0),
-    "wide": (10.0, 2.0),
-    "thin": (5.0, 1.5),
-    "raw": (5.0, 2.0),
-}
-GOAL = 2.0
-"""For the best other rival, where its floor is lower."""
-TF_GOAL = 10.0
-"""The same for TensorFlow's op."""
-LEND_FLOOR = 3.0
-LEND_CASES = ("small", "large", "many", "wide")
-MOST_COPY_FLOORS = 1.3
-"""On `large`, lending takes at most so many times what moving the bytes takes."""
 
 
 def prepare_ours(gradients: list[Gradient], engine: str, copy: bool) -> rivals.Job:
@@ -92,7 +72,7 @@ def run_once(case: Case, jobs: Mapping[str, rivals.Job]) -> dict[str, float]:
 
 
 def ours_by_name(engines: list[str]) -> dict[str, tuple[str, bool]]:
-    """Return our systems, the judged ones first: name -> (engine, copy)."""
+    """Return our systems, those that the ratios are to first: name -> (engine, copy)."""
     return {f"{engine} {'copy' if copy else 'lend'}": (engine, copy) for engine in engines for copy in (True, False)}
 
 
@@ -117,6 +97,16 @@ class Measured:
         """The fastest rival in this run, TensorFlow's op apart."""
         others = [name for name in self.copy if name != rivals.TENSORFLOW]
         return min(others, key=lambda name: statistics.median(self.copy[name]))
+
+    def figures(self, ours: Timing) -> list[Figure]:
+        """Return our time and the ratios; those to TensorFlow's op only if it took part."""
+        columns = {"ours, ms": [seconds * 1e3 for seconds in ours.samples]}
+        for how, times in (("ours", self.copy), ("lending", self.lend)):
+            if rivals.TENSORFLOW in times:
+                columns[f"TF op / {how}"] = times[rivals.TENSORFLOW]
+            columns[f"best other / {how}"] = times[self.best_other]
+        columns["ours / moving"], columns["lending / moving"] = self.moving
+        return [Figure.of(what, samples, self.name) for what, samples in columns.items()]
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -146,55 +136,13 @@ def measure(case: Case, gradients: list[Gradient], jobs: Mapping[str, rivals.Job
     )
 
 
-def floors_of(measured: Measured, complete: bool) -> list[Floor]:
-    """Return the bounds that apply to a case; `complete` says whether all rivals took part."""
-    name, best = measured.name, measured.best_other
-    if name not in FLOORS:
-        return []
-
-    def floor(what: str, samples: list[float] | None, bound: float, **other: Any) -> Floor:
-        got = statistics.median(samples) if samples else None
-        return Floor(f"{name}: {what}", got, bound, samples=samples or [], **other)
-
-    tf_floor, best_floor = FLOORS[name]
-    tf_goal = TF_GOAL if tf_floor < TF_GOAL else None
-    goal = GOAL if best_floor < GOAL else None
-    floors = [
-        floor("TF op / ours", measured.copy.get(rivals.TENSORFLOW), tf_floor, goal=tf_goal),
-        floor(f"best other ({best}) / ours", measured.copy[best], best_floor, goal=goal, judged=complete),
-    ]
-    if name in LEND_CASES:
-        what = f"best other ({best}) / ours, lending"
-        floors.append(floor(what, measured.lend[best], LEND_FLOOR, judged=complete))
-    if name == "large":
-        what = "ours, lending / moving the bytes"
-        floors.append(floor(what, measured.moving[1], MOST_COPY_FLOORS, at_least=False))
-    return floors
-
-
-def ratio_row(measured: Measured) -> list[str]:
-    best = measured.best_other
-    tf = [
-        cell(each[rivals.TENSORFLOW]) if rivals.TENSORFLOW in each else "-" for each in (measured.copy, measured.lend)
-    ]
-    return [
-        *(measured.name, best, cell(measured.copy[best]), cell(measured.lend[best])),
-        *(*tf, *map(cell, measured.moving)),
-    ]
-
-
-RATIO_HEADERS = ["case", "best other", "other / copy", "other / lend", "TF / copy", "TF / lend", "copy / moving"]
-RATIO_HEADERS += ["lend / moving"]
-
-
 def run(options: Options) -> Report:
     report = Report("Apply all gradients of a round, take once: milliseconds, median (quartiles)")
     prepare_rival, missing = rivals.load()
     report.text += missing
-    complete = set(prepare_rival) | {rivals.TENSORFLOW} == set(rivals.names())
     ours = ours_by_name(options.engines)
     engine = options.engines[0]
-    times, ratio_rows, profile = [], [], []
+    times, profile = [], []
     for case in (CASES[name] for name in options.cases):
         gradients = case.gradients()
         jobs = {name: prepare_ours(gradients, *how) for name, how in ours.items()}
@@ -203,14 +151,11 @@ def run(options: Options) -> Report:
         print(f"{case.name}: {case.describe()}", flush=True)
         measured = measure(case, gradients, jobs, options)
         times.append([case.name, *(measured.timings[name].cell(1e-3) for name in jobs)])
-        ratio_rows.append(ratio_row(measured))
         if options.profile:
             profile += [phases.row(case.name, gradients, engine, copy) for copy in (True, False)]
-        report.floors += floors_of(measured, complete)
+        report.figures += measured.figures(measured.timings[f"{engine} copy"])
         report.data[case.name] = measured.to_json()
     report.text += ["", table(["case", *jobs], times)]
-    report.text.append(f"Ratios, median (quartiles) ({engine} engine; the last two to the time of moving the bytes):\n")
-    report.text.append(table(RATIO_HEADERS, ratio_rows))
     if profile:
         report.text.append("Milliseconds of CPU time of the calling thread, by phase:\n")
         report.text.append(table(phases.HEADERS, profile))

@@ -1,19 +1,29 @@
-"""Writes the figures of a run into the README, docs/ and benchmarks/results/; nobody copies them by hand."""
+"""The summary of a run, and the writing of it into the README, docs/ and benchmarks/results/."""
 
 from __future__ import annotations
 
 import importlib.util
-from collections.abc import Mapping, Sequence
+import json
 from pathlib import Path
 from typing import Any
 
 from benchmarks import plot, rivals
-from benchmarks.report import Floor, Report, environment_line, floors_summary, floors_table
+from benchmarks.report import Figure, environment_line, figures_table
 
 ROOT = Path(__file__).parents[1]
+LATEST, PICTURE = "benchmarks/results/latest.json", "docs/shapes.svg"
 BEGIN, END = "<!-- figures of make bench: begin -->", "<!-- figures of make bench: end -->"
-HEADLINES = ("small", "mid", "large", "many")
-"""The shapes that the README shows, short or met; all floors are in docs/benchmarks.md."""
+HEADLINE_SHAPES = ("small", "mid", "large", "many")
+HEADLINE_COLUMNS = ("TF op / ours", "best other / ours")
+SECTIONS = {
+    "Whole rounds": ("shapes",),
+    "Whole rounds, if the rivals keep their freed memory": ("kept_memory",),
+    "One process": ("imports", "round", "flat", "memory", "parallel", "density"),
+    "Worker processes": ("process",),
+    "Ray": ("ray",),
+    "PyTorch": ("adapters",),
+}
+"""The headings of the summary, to which other pages link, and the questions under each."""
 COMMAND = "make bench RIVALS=1 BENCH_ARGS=--write-docs"
 
 
@@ -37,34 +47,49 @@ def replace_between_marks(text: str, figures: str, where: str) -> str:
     return f"{before}{BEGIN}\n\n{figures.strip()}\n\n{END}{after}"
 
 
-def figures_of_readme(source: str, floors: Sequence[Floor]) -> str:
-    """Return the picture and a short table."""
-    shown = [f for f in floors if f.what.partition(":")[0] in HEADLINES and f.what.endswith(" / ours")]
-    count = f"{sum(f.result == 'met' for f in floors)} of {len(floors)} floors are met"
-    return (
-        f"![How many times longer others take](docs/shapes.svg)\n\n{source}\n\n{floors_table(shown)}\n"
-        f"Of all, {count}; [docs/benchmarks.md](docs/benchmarks.md#floors) says which are not."
-    )
+def summary(result: dict[str, Any]) -> str:
+    """Return all figures of a run, given as it is written to JSON."""
+    parts = []
+    for heading, questions in SECTIONS.items():
+        if figures := _figures(result, *questions):
+            parts.append(f"### {heading}\n\n{figures_table(figures)}")
+            if "shapes" in questions:
+                parts.append(_best_others(result))
+    return "\n".join(parts)
 
 
-def figures_of_page(source: str, reports: Mapping[str, Report], floors: Sequence[Floor]) -> str:
-    """Return the floors, then the answer to each question."""
-    summary = f"### Floors\n\n{floors_summary(floors)}\n\n{floors_table(floors)}"
-    return "\n".join([f"{source}\n", summary, *(f"### {r.title}\n\n{r.body()}" for r in reports.values())])
-
-
-def write(
-    environment: dict[str, Any], quick: bool, reports: Mapping[str, Report], floors: Sequence[Floor], result: str
-) -> list[str]:
-    """Write everything; `result` is the JSON. Return the paths."""
-    source = f"{'Quick run' if quick else 'Run'} of {environment['date'][:10]}: {environment_line(environment)}."
-    pages = {
-        "README.md": figures_of_readme(source, floors),
-        "docs/benchmarks.md": figures_of_page(source, reports, floors),
+def pages(result: dict[str, Any]) -> dict[str, str]:
+    """Return, by path, the text of each page with the figures of a run in it."""
+    env = result["environment"]
+    source = f"{'Quick run' if result['quick'] else 'Run'} of {env['date'][:10]}: {environment_line(env)}."
+    headlines = [f for f in _figures(result, "shapes") if f.case in HEADLINE_SHAPES and f.what in HEADLINE_COLUMNS]
+    machine = f"{env['cpu']}, {env['num_cpus']} cores; [versions, method and all figures](docs/benchmarks.md)."
+    figures = {
+        "README.md": f"{figures_table(headlines)}\n{machine}",
+        "docs/benchmarks.md": f"{source}\n\n![How many times longer others take](shapes.svg)\n\n{summary(result)}",
     }
-    for path, figures in pages.items():
-        text = (ROOT / path).read_text()
-        (ROOT / path).write_text(replace_between_marks(text, figures, path))
-    plot.draw(reports["shapes"].data, str(ROOT / "docs" / "shapes.svg"))
-    (ROOT / "benchmarks" / "results" / "latest.json").write_text(result)
-    return [*pages, "docs/shapes.svg", "benchmarks/results/latest.json"]
+    return {path: replace_between_marks((ROOT / path).read_text(), new, path) for path, new in figures.items()}
+
+
+def write(result: dict[str, Any]) -> list[str]:
+    """Write the pages, the picture and the result itself. Return the paths."""
+    files = pages(result) | {LATEST: json.dumps(result, indent=1) + "\n"}
+    for path, text in files.items():
+        (ROOT / path).write_text(text)
+    plot.draw(_shapes(result), str(ROOT / PICTURE))
+    return [*files, PICTURE]
+
+
+def _figures(result: dict[str, Any], *questions: str) -> list[Figure]:
+    return [Figure(**figure) for question in questions for figure in result["figures"].get(question, [])]
+
+
+def _shapes(result: dict[str, Any]) -> dict[str, Any]:
+    return {name: data for name, data in result["questions"]["shapes"].items() if name != "title"}
+
+
+def _best_others(result: dict[str, Any]) -> str:
+    by_rival: dict[str, list[str]] = {}
+    for name, data in _shapes(result).items():
+        by_rival.setdefault(data["best_other"], []).append(name)
+    return "Best other: " + "; ".join(f"{rival} on {', '.join(names)}" for rival, names in by_rival.items()) + ".\n"

@@ -1,4 +1,4 @@
-"""What a benchmark hands back: tables, floors and figures; and how they are printed."""
+"""The results of a benchmark (tables, figures and raw data), and their formatting."""
 
 from __future__ import annotations
 
@@ -6,13 +6,14 @@ import datetime
 import importlib.metadata
 import os
 import platform
+import statistics
 import subprocess
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from benchmarks.measure import cell
+from benchmarks.measure import digits, quartiles
 
 
 @dataclass
@@ -26,49 +27,28 @@ class Options:
 
 
 @dataclass
-class Floor:
-    """A bound to keep.
+class Figure:
+    """One result for the summary and the documentation.
 
     Attributes:
-        got: what was measured; None if it could not be.
-        floor: the bound; None if only the goal counts.
-        goal: bound that is better still; None if there is none.
-        at_least: whether more is better.
-        samples: what `got` is the median of, to show how far they spread.
-        judged: False if it was measured against less than it should be.
+        what: its name, with the unit unless it is a ratio.
+        median: of its samples, or the only value.
+        quartiles: None with fewer than three samples.
+        case: its row, in a table with a column for each `what`; empty in a plain list.
     """
 
     what: str
-    got: float | None
-    floor: float | None = None
-    goal: float | None = None
-    at_least: bool = True
-    unit: str = "x"
-    samples: list[float] = field(default_factory=list)
-    judged: bool = True
+    median: float
+    quartiles: Sequence[float] | None = None
+    case: str = ""
 
-    def verdict(self, bound: float | None) -> str:
-        if bound is None:
-            return ""
-        if self.got is None:
-            return "not measured"
-        if not self.judged:
-            return "not judged"
-        return "met" if (self.got >= bound if self.at_least else self.got <= bound) else "SHORT"
+    @classmethod
+    def of(cls, what: str, samples: Sequence[float], case: str = "") -> Figure:
+        return cls(what, statistics.median(samples), quartiles(samples) if len(samples) > 2 else None, case)
 
-    @property
-    def result(self) -> str:
-        """The verdict that counts."""
-        return self.verdict(self.goal if self.floor is None else self.floor)
-
-    def row(self) -> list[str]:
-        sign = ">=" if self.at_least else "<="
-        bounds = ["" if b is None else f"{sign} {b:g} {self.unit}" for b in (self.floor, self.goal)]
-        got = "-" if self.got is None else f"{cell(self.samples or [self.got])} {self.unit}"
-        return [self.what, got, bounds[0], self.verdict(self.floor), bounds[1], self.verdict(self.goal)]
-
-    def to_json(self) -> dict[str, Any]:
-        return asdict(self) | {"floor_verdict": self.verdict(self.floor), "goal_verdict": self.verdict(self.goal)}
+    def cell(self) -> str:
+        spread = f" ({'-'.join(map(digits, self.quartiles))})" if self.quartiles else ""
+        return digits(self.median) + spread
 
 
 @dataclass
@@ -77,14 +57,11 @@ class Report:
 
     title: str
     text: list[str] = field(default_factory=list)
-    floors: list[Floor] = field(default_factory=list)
+    figures: list[Figure] = field(default_factory=list)
     data: dict[str, Any] = field(default_factory=dict)
 
-    def body(self) -> str:
-        return "\n".join(self.text)
-
     def show(self) -> None:
-        print(f"\n## {self.title}\n\n{self.body()}", flush=True)
+        print(f"\n## {self.title}\n", *self.text, sep="\n", flush=True)
 
 
 def table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
@@ -99,18 +76,13 @@ def table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     return "\n".join([line(headers), rule, *map(line, rows)]) + "\n"
 
 
-def floors_table(floors: Sequence[Floor]) -> str:
-    return table(["what", "got (quartiles)", "floor", "", "goal", ""], [floor.row() for floor in floors])
-
-
-def floors_summary(floors: Sequence[Floor]) -> str:
-    """Return a line that says how many floors are met, and names those that are not."""
-    met = sum(floor.result == "met" for floor in floors)
-    parts = [f"{met} of {len(floors)} floors are met"]
-    for result in ("SHORT", "not measured", "not judged"):
-        if names := [floor.what for floor in floors if floor.result == result]:
-            parts.append(f"{result}: {', '.join(names)}")
-    return "; ".join(parts) + "."
+def figures_table(figures: Sequence[Figure]) -> str:
+    """Return a row for each figure or, if they have cases, for each case."""
+    if not figures[0].case:
+        return table(["what", "median (quartiles)"], [[figure.what, figure.cell()] for figure in figures])
+    cells = {(figure.case, figure.what): figure.cell() for figure in figures}
+    cases, columns = (list(dict.fromkeys(names)) for names in zip(*cells, strict=True))
+    return table(["shape", *columns], [[case, *(cells[case, what] for what in columns)] for case in cases])
 
 
 def environment(engines: Sequence[str]) -> dict[str, Any]:

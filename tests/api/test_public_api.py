@@ -265,9 +265,9 @@ def test_version_and_engine_name():
     assert gq.engine_name in ("native", "reference")
 
 
-def readme_examples():
-    """Return each Python block of the README that a block of output follows, with that output."""
-    text = (ROOT / "README.md").read_text(encoding="utf-8")
+def examples_of(page):
+    """Return each Python block of a page that a block of output follows, with that output."""
+    text = (ROOT / page).read_text(encoding="utf-8")
     blocks = re.findall(r"^```(\w*)\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
     return [
         (code, output)
@@ -277,7 +277,7 @@ def readme_examples():
 
 
 def test_readme_examples_print_what_they_say():
-    (first, _), (loop, _) = examples = readme_examples()
+    (first, _), (loop, _) = examples = examples_of("README.md") + examples_of("docs/training.md")
     for code, output in examples:
         assert run_python(code, "-W", "error::UserWarning").split() == output.split()
     assert len([line for line in first.splitlines() if line.strip()]) <= 10

@@ -1,4 +1,4 @@
-"""The benchmarks: ratios that a changing clock does not move, the floors, and the pages that they write."""
+"""The benchmarks: ratios that a changing clock does not move, the figures, and the pages that they write."""
 
 import itertools
 import json
@@ -8,11 +8,12 @@ import sys
 import numpy as np
 import pytest
 
-from benchmarks import bench_shapes, docs
-from benchmarks.bench_shapes import FLOORS, LEND_CASES, Measured, floors_of, moves_of_copyto
+from benchmarks import bench_ray, bench_shapes, docs
+from benchmarks.__main__ import QUESTIONS
+from benchmarks.bench_shapes import Measured, moves_of_copyto
 from benchmarks.cases import CASES, Case
 from benchmarks.measure import Timing, interleave, ratios
-from benchmarks.report import Floor, Report, floors_summary, floors_table
+from benchmarks.report import Figure, figures_table
 from benchmarks.rivals import TENSORFLOW
 
 
@@ -39,69 +40,40 @@ def test_interleave_expect_anchors_around_every_turn_and_each_job_in_time(quick,
     assert len(timings["ours"].samples) == len(timings["a"].samples) + len(timings["b"].samples) + 1
 
 
-@pytest.mark.parametrize(
-    ("floor", "verdict"),
-    [
-        (Floor("", 2.0, 2.0), "met"),
-        (Floor("", 1.99, 2.0), "SHORT"),
-        (Floor("", 1.3, 1.3, at_least=False), "met"),
-        (Floor("", 1.31, 1.3, at_least=False), "SHORT"),
-        (Floor("", 1.9, None, 2.0), "SHORT"),
-        (Floor("", 1.9, 1.5, 2.0), "met"),
-        (Floor("", None, 2.0), "not measured"),
-        (Floor("", 5.0, 2.0, judged=False), "not judged"),
-    ],
-)
-def test_floor_expect_verdict(floor, verdict):
-    assert floor.result == verdict
+def cells(table):
+    header, _, *rows = table.splitlines()
+    return [[cell.strip() for cell in line.split("|")[1:-1]] for line in (header, *rows)]
 
 
-def test_floors_table_expect_bound_and_verdict_of_floor_and_goal():
-    floors = [Floor("mid", 1.5, 1.3, 2.0, samples=[1.4, 1.5, 1.6]), Floor("import", 250.0, 100.0, at_least=False)]
-    lines = [[cell.strip() for cell in line.split("|")[1:-1]] for line in floors_table(floors).splitlines()]
-    assert lines[2] == ["mid", "1.50 (1.45-1.55) x", ">= 1.3 x", "met", ">= 2 x", "SHORT"]
-    assert lines[3] == ["import", "250 x", "<= 100 x", "SHORT", "", ""]
-    assert floors_summary(floors) == "1 of 2 floors are met; SHORT: import."
+def test_figures_table_expect_quartiles_from_three_samples_on():
+    figures = [Figure.of("three", [1.6, 1.4, 1.5]), Figure.of("two", [1.0, 2.0]), Figure("one, ms", 250.0)]
+    assert cells(figures_table(figures))[1:] == [["three", "1.50 (1.45-1.55)"], ["two", "1.50"], ["one, ms", "250"]]
 
 
-def measured(name):
-    copy = {TENSORFLOW: [50.0], "slow": [9.0, 9.0, 1.0], "best": [3.0, 4.0, 2.0]}
-    lend = {TENSORFLOW: [60.0], "slow": [18.0], "best": [6.0, 8.0, 4.0]}
-    return Measured(name, {}, copy, lend, [[2.0], [1.2]])
+def test_figures_table_when_figures_have_cases_expect_a_row_for_each_case():
+    figures = [Figure(what, x, case=case) for case, what, x in zip("aabb", "xyxy", (1, 2, 3, 4), strict=True)]
+    assert cells(figures_table(figures)) == [["shape", "x", "y"], ["a", "1.00", "2.00"], ["b", "3.00", "4.00"]]
 
 
-def test_floors_of_a_case_expect_the_best_other_of_this_run():
-    floors = {floor.what: floor for floor in floors_of(measured("large"), complete=True)}
-    assert [floor.got for floor in floors.values()] == [50.0, 3.0, 6.0, 1.2]
-    assert list(floors) == [
-        "large: TF op / ours",
-        "large: best other (best) / ours",
-        "large: best other (best) / ours, lending",
-        "large: ours, lending / moving the bytes",
-    ]
-    assert {floor.result for floor in floors.values()} == {"met"}
+@pytest.mark.parametrize("with_tensorflow", [True, False])
+def test_figures_of_a_shape_expect_the_best_other_of_this_run(with_tensorflow):
+    copy = {"slow": [9.0, 9.0, 1.0], "best": [3.0, 4.0, 2.0]}
+    lend = {"slow": [5.0], "best": [6.0, 8.0, 4.0]}
+    expected = {"ours, ms": 500, "best other / ours": 3, "best other / lending": 6}
+    expected |= {"ours / moving": 2, "lending / moving": 1.2}
+    if with_tensorflow:  # it is never the best other
+        copy[TENSORFLOW], lend[TENSORFLOW] = [1.5], [2.5]
+        expected |= {"TF op / ours": 1.5, "TF op / lending": 2.5}
+    figures = Measured("large", {}, copy, lend, [[2.0], [1.2]]).figures(Timing([0.5]))
+    assert {figure.what: figure.median for figure in figures} == expected
+    assert {figure.case for figure in figures} == {"large"}
 
 
-def test_floors_of_a_case_when_rivals_are_missing_expect_no_verdict():
-    incomplete = measured("large")
-    del incomplete.copy[TENSORFLOW]
-    results = [floor.result for floor in floors_of(incomplete, complete=False)]
-    assert results == ["not measured", "not judged", "not judged", "met"]
-
-
-def test_floors_expect_what_was_promised_for_each_shape():
-    assert {name: best for name, (_, best) in FLOORS.items()} == {
-        **dict.fromkeys(["tiny", "small", "raw", "large", "many", "wide"], 2.0),
-        **{"thin": 1.5, "mid": 1.3},
-    }
-    assert {name: tf for name, (tf, _) in FLOORS.items()} == {
-        **dict.fromkeys(["tiny", "small", "large"], 20.0),
-        **dict.fromkeys(["mid", "wide"], 10.0),
-        **dict.fromkeys(["thin", "raw"], 5.0),
-        "many": 100.0,
-    }
-    assert set(LEND_CASES) == {"small", "large", "many", "wide"}
-    assert set(CASES) == {*FLOORS, "half"}
+def test_figures_of_ray_expect_ratios_turn_by_turn():
+    rates = {f"gradquorum, {how}": [10.0, 40.0, 90.0] for how in ("waiting", "pipelined", "two shards")}
+    figures = {f.what: f.cell() for f in bench_ray.figures_of("1 MB", rates | {"one NumPy actor": [5.0, 40.0, 30.0]})}
+    assert figures["1 MB, rate: pipelined / one NumPy actor"] == "2.00 (1.50-2.50)"
+    assert not any("TF" in what for what in figures)
 
 
 def test_moves_of_copyto_expect_gradients_read_once_and_result_written_once():
@@ -133,29 +105,18 @@ def test_replace_between_marks_when_they_are_not_there_expect_error(text):
         docs.replace_between_marks(text, "new", "x.md")
 
 
-def test_figures_expect_a_short_table_in_the_readme_and_every_floor_in_the_page():
-    floors = [
-        Floor("one-row apply", 5.0, 4.0, at_least=False),
-        Floor("mid: TF op / ours", 5.0, 10.0),
-        Floor("mid: best other (x) / ours, lending", 5.0, 3.0),
-        Floor("tiny: TF op / ours", 50.0, 20.0),
-    ]
-    readme = docs.figures_of_readme("Run.", floors)
-    assert "| mid: TF op / ours |" in readme
-    assert "SHORT" in readme
-    assert not any(what in readme for what in ("one-row", "lending", "tiny"))
-    assert "2 of 4 floors are met" in readme
-    page = docs.figures_of_page("Run.", {"round": Report("Rounds", ["text"])}, floors)
-    assert all(floor.what in page for floor in floors)
-    assert page.index("### Floors") < page.index("### Rounds\n\ntext")
+def test_summary_expect_a_section_for_every_question():
+    assert sorted(itertools.chain(*docs.SECTIONS.values())) == sorted(QUESTIONS)
 
 
-def test_pages_expect_marks_for_the_figures():
-    for page in ("README.md", "docs/benchmarks.md"):
-        docs.replace_between_marks((docs.ROOT / page).read_text(), "new", page)
+def test_pages_expect_the_figures_of_the_latest_run():
+    latest = json.loads((docs.ROOT / docs.LATEST).read_text())
+    assert all(latest["figures"][question] for question in QUESTIONS)
+    pages = docs.pages(latest)
+    assert pages == {path: (docs.ROOT / path).read_text() for path in ("README.md", "docs/benchmarks.md")}
 
 
-def test_command_expect_a_table_of_floors_and_json_with_commit_and_processor(tmp_path):
+def test_command_expect_a_summary_and_json_with_commit_and_processor(tmp_path):
     command = [
         sys.executable,
         "-m",
@@ -169,11 +130,12 @@ def test_command_expect_a_table_of_floors_and_json_with_commit_and_processor(tmp
     ]
     done = subprocess.run(command, cwd=docs.ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
-    assert "## Floors" in done.stdout
-    assert "floors are met" in done.stdout
     out = json.loads((tmp_path / "out.json").read_text())
     assert {"commit", "cpu", "versions"} <= set(out["environment"])
-    assert {floor["what"] for floor in out["floors"]} >= {"one-row apply", "one-row take", "tiny: TF op / ours"}
+    summary = done.stdout.partition("## Summary")[2]
+    assert "best other / ours" in summary
+    assert "one-row apply, us" in summary
+    assert docs.summary(out) in summary
     assert out["questions"]["shapes"]["tiny"]["systems"]
     assert bench_shapes.COPYTO in out["questions"]["shapes"]["tiny"]["systems"]
 

@@ -3,7 +3,7 @@
 Every message is a msgpack array that begins with its number. What cannot be decoded is no message: the connection
 that it came over is closed. `encoding.py` reads and writes them.
 
-`docs/processes.md` has the table of messages.
+`docs/internals.md` has the table of messages.
 """
 
 from __future__ import annotations
