@@ -1,4 +1,4 @@
-"""Which dtypes there are, and in which one each is added up."""
+"""The supported dtypes, their accumulate dtypes, and floating-point modes."""
 
 from __future__ import annotations
 

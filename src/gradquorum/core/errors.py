@@ -112,12 +112,12 @@ class ResourceExhaustedError(GradQuorumError, MemoryError):
 
 
 def no_descriptor(who: str, error: BaseException) -> ResourceExhaustedError:
-    """Return what a call raises when a process may open no more files."""
+    """Return the error for a process that may open no more files."""
     return ResourceExhaustedError(f"{who} can open no more files (ulimit -n): {error}; nothing has changed")
 
 
 def no_memory(error: MemoryError) -> ResourceExhaustedError:
-    """Return what an apply raises when there is no memory for its gradient."""
+    """Return the error of an apply that gets no memory for its gradient."""
     return ResourceExhaustedError(
         f"no memory to keep the gradient: {error or 'allocation failed'}; nothing has changed"
     )

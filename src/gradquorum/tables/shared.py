@@ -102,7 +102,7 @@ def _as_shape(shape: Any) -> tuple[int, ...]:
 
 
 class _Layout(NamedTuple):
-    """What an array in the memory looks like."""
+    """The shape, dtype and place of an array in shared memory."""
 
     shape: tuple[int, ...]
     dtype: np.dtype[Any]

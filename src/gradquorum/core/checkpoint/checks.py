@@ -1,4 +1,4 @@
-"""What a decoded state says of gradients and their workers, checked against its spec and against itself."""
+"""Consistency checks of a decoded state: its gradients and workers against its spec and against each other."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def _by_worker(log: Sequence[Contribution]) -> Counter[Worker]:
 
 
 def by_name(what: str, pairs: Sequence[tuple[Worker, V]]) -> dict[Worker, V]:
-    """Return what is said of each worker, once."""
+    """Return the entries by worker, refusing a worker that appears twice."""
     result = dict(pairs)
     if len(result) != len(pairs):
         raise InvalidArgumentError(f"state: {what}: expected each worker once, got {[worker for worker, _ in pairs]}")

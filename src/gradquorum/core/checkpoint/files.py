@@ -1,4 +1,4 @@
-"""Checkpoints: the state of a round in a file that is there whole or not at all.
+"""Checkpoint files: the state of a round, written atomically.
 
 The format is safetensors, which holds nothing but arrays and text: reading one runs no code. Needs the extra
 ``checkpoint``.

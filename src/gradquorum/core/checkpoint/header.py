@@ -1,4 +1,4 @@
-"""The form of the JSON header of a saved round."""
+"""The schema of the JSON header of a saved round. Its field names are file format."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ VERSION = 1
 
 Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
-Form = Annotated[tuple[Count, ...], msgspec.Meta(max_length=64)] | None
+RowShape = Annotated[tuple[Count, ...], msgspec.Meta(max_length=64)] | None
 
 
 class ContributionHeader(msgspec.Struct, forbid_unknown_fields=True):
     """One gradient, or a merged prefix of a log."""
 
-    forms: tuple[Form, ...]
+    forms: tuple[RowShape, ...]
     num_gradients: Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)] = 1
     worker: Worker | None = None
     sequence: Count | None = None
@@ -37,7 +37,7 @@ class BatchHeader(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class MarksHeader(msgspec.Struct, forbid_unknown_fields=True):
-    """What is known of a worker's sequences."""
+    """The judged sequence numbers of a worker."""
 
     worker: Worker
     highest: Count

@@ -1,4 +1,4 @@
-"""A round as arrays by name, and back: what a checkpoint holds.
+"""Serialization of a round to arrays by name, and back.
 
 ``"header"`` is JSON in uint8 (see `header.py`): the format's version, the spec in words, steps, counts,
 marks, and who offered each gradient. ``"log.3.0.rows"`` and the like are the content of the block of the fourth
@@ -153,10 +153,10 @@ def _contribution(
     check_offer(where, header, spec)
     blocks = []
     for i, (member, reducer_spec) in enumerate(zip(spec.members.values(), spec.reducer_specs(), strict=True)):
-        arrays, form = by_block.pop(f"{where}.{i}", {}), header.forms[i]
+        arrays, row_shape = by_block.pop(f"{where}.{i}", {}), header.forms[i]
         kind = SparseParts if isinstance(member, SparseSpec) else DenseParts
         try:
-            size = None if form is None else _num_elements(form, reducer_spec.dtype.itemsize)
+            size = None if row_shape is None else _num_elements(row_shape, reducer_spec.dtype.itemsize)
             parts = kind.from_arrays(arrays, reducer_spec, size, header.num_gradients)
             if isinstance(parts, SparseParts):
                 _check_rows(member.shape, parts)
@@ -174,10 +174,10 @@ def _contribution(
     )
 
 
-def _num_elements(form: tuple[int, ...], item_bytes: int) -> int:
-    size = math.prod(form)
+def _num_elements(row_shape: tuple[int, ...], item_bytes: int) -> int:
+    size = math.prod(row_shape)
     if size * max(item_bytes, 8) > MAX_BYTES:
-        raise InvalidArgumentError(f"expected rows of less than 2**63 bytes, got {form}")
+        raise InvalidArgumentError(f"expected rows of less than 2**63 bytes, got {row_shape}")
     return size
 
 
@@ -202,12 +202,12 @@ def _row_shapes(log: Sequence[Contribution], spec: RoundSpec) -> RowShapes:
         if conflict(row_shapes, contribution.row_shapes) is not None:
             raise InvalidArgumentError("state: expected gradients of one row shape")
         row_shapes = merged_row_shapes(row_shapes, contribution.row_shapes)
-    for form, member in zip(row_shapes, spec.members.values(), strict=True):
-        if form is None or not member.shape:
+    for row_shape, member in zip(row_shapes, spec.members.values(), strict=True):
+        if row_shape is None or not member.shape:
             continue
         declared = member._row_shape
-        num_more = len(form) - len(declared)  # rows of a table may have more dims than were declared
+        num_more = len(row_shape) - len(declared)  # rows of a table may have more dims than were declared
         fits = num_more == 0 or (num_more > 0 and isinstance(member, SparseSpec))
-        if not fits or any(want not in (None, size) for want, size in zip(declared, form, strict=False)):
-            raise InvalidArgumentError(f"state: expected rows of the declared shape {declared}, got {form}")
+        if not fits or any(want not in (None, size) for want, size in zip(declared, row_shape, strict=False)):
+            raise InvalidArgumentError(f"state: expected rows of the declared shape {declared}, got {row_shape}")
     return row_shapes

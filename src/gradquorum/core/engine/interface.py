@@ -1,4 +1,4 @@
-"""What an engine is: the arithmetic on gradients, and nothing else.
+"""The engine interface: the arithmetic on gradients, and nothing else.
 
 An engine makes *blocks* of gradients and merges a log of them. It never waits, knows no step, no worker
 and no lock. Blocks are opaque to everything above and immutable once made, so any number of threads may
@@ -49,7 +49,7 @@ class Block(Protocol):
 
 
 class PlainBlock(Block, Protocol):
-    """What `plain_block` returns.
+    """The block that the fast path, `plain_block`, returns.
 
     Attributes:
         packed_bytes: memory that `pack` needs.
@@ -223,7 +223,7 @@ class AbstractEngine(ABC):
         return None
 
     def coo_tensors(self, type: Any, indices: Any, values: Any) -> tuple[Any, Any] | None:
-        """Return what a reducer returned as tensors of a framework's type, ids as `[1, n]`, on the same memory.
+        """Return a reducer's result as tensors of a framework's type, ids as `[1, n]`, on the same memory.
 
         None where that takes a closer look.
         """

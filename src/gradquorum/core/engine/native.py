@@ -38,7 +38,7 @@ def _num_threads(asked: int | None) -> int:
 
 
 class _NativeReducer:
-    """What sparse and dense reducers share: a reducer of the core, and the form in which it takes arrays."""
+    """Base of the sparse and the dense reducer: a reducer of the C++ core, and the layout of its arrays."""
 
     __slots__ = ("_as_bits", "_dtype", "_native", "_reals")
 

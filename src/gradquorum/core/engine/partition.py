@@ -1,4 +1,4 @@
-"""Which part of the ids an id belongs to, and a gradient as its parts travel."""
+"""Partitioning of ids over shards, and the packed layout in which a gradient's parts travel."""
 
 from __future__ import annotations
 

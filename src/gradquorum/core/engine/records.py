@@ -1,4 +1,4 @@
-"""The content of blocks as arrays, the same for all engines: what a checkpoint is made of.
+"""Records that all engines share: a reducer's spec, and the content of blocks as arrays for checkpoints.
 
 Rows are real: a complex row is one of twice the width. They are of the dtype, or of the accumulate dtype where
 anything was added up. As an array on its own, bfloat16 is its bits in uint16, so that every array is plain NumPy.
@@ -19,7 +19,7 @@ Arrays = Mapping[str, NDArray[Any]]
 
 
 class ReducerSpec(NamedTuple):
-    """What fixes the arithmetic of one member of a round.
+    """The settings that fix the arithmetic of one member of a round.
 
     Attributes:
         dtype: of the gradients and of the result.

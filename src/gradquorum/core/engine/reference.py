@@ -56,7 +56,7 @@ class _DenseBlock(NamedTuple):
 
 
 class _Arithmetic:
-    """What sparse and dense members share: conversion in, the denominator, conversion out."""
+    """Base of the sparse and the dense reducer: conversion in, the denominator, conversion out."""
 
     def __init__(self, spec: ReducerSpec) -> None:
         self._dtype = real_dtype(spec.dtype)

@@ -1,4 +1,4 @@
-"""Merging the log of an open round, so that it takes little more than its distinct rows."""
+"""Compaction: merging the log of an open round, so that it takes little more than its distinct rows."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ class Compactor:
                 trim_large()
 
     def _merged_prefix(self, prefix: Prefix, growth: float | None) -> tuple[Contribution | None, float]:
-        """Return what can stand in the prefix's place, if that is worth it, and the size to look again from.
+        """Return the merged prefix, if merging is worth it, and the size of the log at which to look again.
 
         With a growth of its own it has to make room, but sums can take more than what was added up.
         """

@@ -103,7 +103,7 @@ class RoundHost:
         options: ApplyOptions,
         deadline: Deadline | None = None,
     ) -> ApplyReceipt:
-        """Put a gradient in order, copy it, and have it judged. The deadline is by default that of the terms."""
+        """Sort a gradient, copy it, and have it judged. The deadline is by default that of the options."""
         self._raise_late_error(gradients, options.local_step)
         deadline = deadline or (None if options.timeout is None else Deadline(options.timeout))
         lag = self.round.lag_of(options.local_step) if self._policy.weighs else 0
@@ -122,7 +122,7 @@ class RoundHost:
                 raise InvalidArgumentError(f"{''.join(names)}expected finite values, got NaN or infinity") from None
             except RowShapeConflict as conflict:
                 self._raise_conflict(gradients, conflict.member, conflict.expected)
-                raise  # cannot happen: the forms do differ
+                raise  # cannot happen: the row shapes do differ
         del contribution  # from here on only the log keeps it
         self._compactor.look(self.round)
         return receipt
@@ -135,9 +135,9 @@ class RoundHost:
         options: ApplyOptions,
         packed_shape: tuple[int, ...] | None = None,
     ) -> ApplyReceipt | None:
-        """Check and apply in one go; None, and nothing has happened, unless it is the plainest of gradients.
+        """Fast path of apply. Returns None, without side effects, if the input needs full validation.
 
-        That is what `AbstractSparseReducer.plain_block` takes, for the one sparse member of a round.
+        It serves rounds of one sparse member, and gradients that `AbstractSparseReducer.plain_block` takes.
 
         Args:
             handle: on the round.

@@ -1,4 +1,4 @@
-"""What does the arithmetic of a round's members in this process, also on gradients before they are sent to another."""
+"""Construction of a round's reducers, and of those that coalesce a gradient before it is sent."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from gradquorum.core.inputs.specs import DenseSpec, RoundSpec, SparseSpec
 
 
 def make_reducers(spec: RoundSpec, *, num_threads: int | None = None) -> list[Any]:
-    """Return what does the arithmetic of each member in this process, on so many threads if the spec does not say."""
+    """Return a reducer for each member, on `num_threads` threads unless the spec says otherwise."""
     engine, weighs = get_engine(spec.options.engine), spec.policy.weighs
     reducers = spec.reducer_specs()
     if spec.options.num_threads is None and num_threads is not None:
@@ -26,14 +26,14 @@ def make_reducers(spec: RoundSpec, *, num_threads: int | None = None) -> list[An
 
 
 def _reducer(engine: AbstractEngine, member: SparseSpec | DenseSpec, spec: ReducerSpec, *, weighs: bool) -> Any:
-    """Return what does the arithmetic of a member."""
+    """Return the reducer of a member."""
     if isinstance(member, SparseSpec):
         return weighing_sparse_reducer(engine, spec) if weighs else engine.sparse_reducer(spec)
     return weighing_dense_reducer(engine, spec) if weighs else engine.dense_reducer(spec)
 
 
 def make_mergers(spec: RoundSpec) -> list[Any]:
-    """Return what merges the repeats of a gradient before it is sent, by member; None for one that is sent as it is.
+    """Return for each member the reducer that coalesces a gradient before it is sent; None if it is sent as it is.
 
     What is added up in a wider dtype must not be rounded on its way: whoever receives it merges its repeats.
     """
@@ -47,7 +47,7 @@ def make_mergers(spec: RoundSpec) -> list[Any]:
 
 
 def fast_path(spec: RoundSpec, reducer: Any) -> tuple[Callable[..., Any] | None, tuple[int, ...] | None, int]:
-    """Return what a shortcut for the plainest gradients needs, the reducer being that of the first member.
+    """Return the settings of the fast path of apply, given the reducer of the first member.
 
     That is how to make a block (None if the round is not of the kind), the row shape (None for any), and the rows of
     the table.

@@ -1,4 +1,4 @@
-"""The terms on which a gradient is offered or awaited, checked at the door."""
+"""Validation of scalar arguments: counts, flags, workers, weights and timeouts."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 from gradquorum.core.inputs.arrays import as_integer
 
 _NO_NUMBERS = (bool, np.bool_, np.timedelta64)
-"""What counts as a number for Python, but is none here. Of a duration in nanoseconds it would make as many seconds."""
+"""Numbers to Python, but not here. A duration in nanoseconds would be read as that many seconds."""
 
 
 def check_choice(what: str, value: Any, allowed: tuple[Any, ...]) -> Any:

@@ -1,4 +1,4 @@
-"""Whatever a caller calls an array, as NumPy sees it: lists, NumPy, and the arrays of frameworks."""
+"""Conversion of lists and the arrays of frameworks to NumPy arrays."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from gradquorum.core.inputs.frameworks import check_concrete, from_torch, is_ten
 
 MAX_INT64 = 2**63 - 1
 _NO_ARRAYS = (int, float, complex, list, tuple, range)
-"""What is converted, not refused, when its dtype differs."""
+"""Types that are converted, not refused, when their dtype differs."""
 _KIND_RANK = {"b": 0, "u": 1, "i": 1, "f": 2, "c": 3}
 
 

@@ -1,4 +1,4 @@
-"""Sparse gradients in all the forms in which people have them: slices, tuples, parts, sparse tensors of frameworks."""
+"""Validation of composite gradients: slices, tuples, lists of parts, sparse tensors, and the mappings of groups."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def check_slices(spec: SparseSpec, where: str, gradient: Any, local_step: Any) -
     """Check one sparse gradient, given whole or as a list of parts, and return it with its step.
 
     Raises:
-        InvalidArgumentError: it is in none of the forms, or a check of SEMANTICS section 2 fails.
+        InvalidArgumentError: it is in none of the forms, or a check fails (docs/guarantees.md, "Apply").
     """
     if not isinstance(gradient, list):
         return check_sparse(spec, where, *_split(where, gradient), local_step)

@@ -1,4 +1,4 @@
-"""What an accumulator or a group is made of: its members and its options, checked."""
+"""Specs: the validated members and options of an accumulator or a group."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ MAX_DIMS = 32
 
 
 class AbstractSpec:
-    """What sparse and dense members share. Immutable; equal if all it says is."""
+    """Base of the specs of sparse and dense members. Immutable, and compared by value."""
 
     __slots__ = ("dtype", "reduction_type", "shape")
 
@@ -199,7 +199,7 @@ class _RoundSpec(NamedTuple):
 
 
 class RoundSpec(_RoundSpec):
-    """All that fixes what a round does with what it is offered.
+    """The kind, members and options of a round: everything that fixes its behaviour.
 
     Attributes:
         kind: the class of the accumulator or group, for comparing and for messages.
@@ -224,11 +224,11 @@ class RoundSpec(_RoundSpec):
 
     @property
     def policy(self) -> AbstractStaleness:
-        """What becomes of late gradients."""
+        """The staleness policy."""
         return as_policy(self.options.staleness)
 
     def reducer_specs(self) -> list[ReducerSpec]:
-        """Return what the engine needs to know, for each member."""
+        """Return the engine's spec for each member."""
         return [
             ReducerSpec(
                 spec.dtype,
@@ -251,7 +251,7 @@ class RoundSpec(_RoundSpec):
         return self._words(self.options.describe(changed_only=False))
 
     def summary(self) -> str:
-        """Return what is not the default, in words."""
+        """Return the settings that differ from their defaults, as text."""
         return self._words(self.options.describe(changed_only=True))
 
     def check_same(self, shared_name: str, other: RoundSpec) -> None:

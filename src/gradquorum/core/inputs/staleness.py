@@ -70,7 +70,7 @@ class _Strict(AbstractStaleness):
 
 
 STRICT = _Strict()
-"""What ``staleness="strict"`` says."""
+"""The policy of ``staleness="strict"``."""
 
 
 class Window(AbstractStaleness):
@@ -240,7 +240,7 @@ class Defer(AbstractStaleness):
 
 
 Staleness = Literal["strict"] | AbstractStaleness
-"""What the option `staleness` accepts."""
+"""The type of the option `staleness`."""
 
 
 def as_policy(staleness: Any) -> AbstractStaleness:

@@ -27,7 +27,7 @@ _SWAPPED = "; indices and values look swapped: expected (indices, values)"
 
 
 class CheckedSparse(NamedTuple):
-    """A sparse gradient whose form is right."""
+    """A validated sparse gradient."""
 
     indices: NDArray[np.int64]
     """`[n]`, private to the library."""
@@ -38,11 +38,11 @@ class CheckedSparse(NamedTuple):
     borrowed: bool
     """Whether `values` is the caller's memory."""
     late_error: str | None = None
-    """What is wrong with it, unless the row shape of the round, which counts first, is violated too."""
+    """An error to raise later: a conflict with the round's row shape is reported first."""
 
 
 class CheckedDense(NamedTuple):
-    """A dense gradient whose form is right; None as value for a gradient without this member."""
+    """A validated dense gradient; its value is None if the gradient leaves this member out."""
 
     value: NDArray[Any] | None
     borrowed: bool = False
@@ -125,7 +125,7 @@ def check_sparse(
 
 
 def plain_sparse(spec: SparseSpec, indices: Any, values: Any) -> CheckedSparse | None:
-    """Return what `check_sparse` returns for the plainest of gradients; None for all others, right or wrong."""
+    """Fast path of `check_sparse`. Returns None if the input needs full validation."""
     if type(indices) is not np.ndarray or type(values) is not np.ndarray:
         return None
     shape, declared = values.shape, spec.shape

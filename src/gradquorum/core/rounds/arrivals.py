@@ -1,4 +1,4 @@
-"""When gradients arrive, and what another quorum would have cost.
+"""Arrival times of gradients, and the cost of other quorums that follows from them.
 
 A gradient belongs to the round in which it counts; one that is dropped as stale belongs to the round of its
 `local_step`. Its arrival time is the time since that round began, which is when the round before was detached. So it
@@ -67,7 +67,7 @@ class Arrivals:
 
 
 class QuorumFigures(NamedTuple):
-    """What would have happened with one quorum."""
+    """The waits and the late gradients that one quorum would have had."""
 
     num_required: int
     num_rounds: int
@@ -86,7 +86,7 @@ class QuorumFigures(NamedTuple):
 
 
 class ArrivalReport(NamedTuple):
-    """How long rounds would have waited, and how many gradients would have been too late, for each quorum.
+    """The waits of the recorded rounds and their late gradients, for each possible quorum.
 
     Example:
         >>> from gradquorum.core.rounds.arrivals import arrival_report

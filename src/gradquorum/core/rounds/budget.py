@@ -1,4 +1,4 @@
-"""How much memory a round may hold, and who waits for some."""
+"""The memory budget of a round, and the applies that wait for room in it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which sequence numbers of a worker have been judged: the memory behind safe retries."""
+"""Deduplication for safe retries: the sequence numbers of each worker that have been judged."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.values.receipts import STATUSES, ApplyStatus
 
 WINDOW = 64
-"""How far below a worker's highest sequence a number may still arrive."""
+"""The distance below a worker's highest sequence at which a number may still arrive."""
 
 _CODES = [bytes([1 + i]) for i in range(len(STATUSES))]
 
@@ -21,7 +21,7 @@ class Marks(Struct, frozen=True, gc=False):
     """Byte `i` is about sequence `highest - i`: 0 if not judged, else 1 + the index of its status."""
 
     def status_of(self, sequence: int) -> ApplyStatus | None:
-        """Return what became of a sequence, None if it has not been judged.
+        """Return the status of a sequence, None if it has not been judged.
 
         Raises:
             InvalidArgumentError: it lies below the window, so nobody can tell.

@@ -1,4 +1,4 @@
-"""The gradients that one take will get together."""
+"""The log of an open round: the gradients that one take will get together."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who takes part in a round, and how much the workers that are left can still add to it."""
+"""Membership: the workers of a round, and how many gradients the live ones can still add."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ class Membership:
         self._live: dict[Worker, bool] = {}
         """Every worker that ever joined, and whether it is there now."""
         self._why: dict[Worker, str] = {}
-        """What made a worker leave, if somebody said so."""
+        """The reason why a worker left, where one was given."""
         self._expected = expected_workers
         self._max_per_worker = max_per_worker
         self.most = None if expected_workers is None or max_per_worker is None else expected_workers * max_per_worker
-        """How many gradients one round can ever hold; None if there is no bound. Never changes."""
+        """The most gradients that one round can hold; None if there is no bound. Never changes."""
 
     def join(self, worker: Worker) -> None:
         self._live[worker] = True

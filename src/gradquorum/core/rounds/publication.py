@@ -1,4 +1,4 @@
-"""Which step's parameters are out, and who waits for the next."""
+"""The published step, and the workers that wait for the next one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What passes through a round: contributions in, batches out, verdicts back. All opaque about values."""
+"""The records that enter and leave a round. Their blocks are opaque to it."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ CONTRIBUTION_BYTES = 1 << 10
 
 
 class ApplyOptions(Struct, frozen=True, eq=False, gc=False):
-    """What goes with a gradient on its way to the round: checked, but for what only the round can know."""
+    """The validated options of one apply."""
 
     local_step: int | None
     worker: int | str | None = None
@@ -163,7 +163,7 @@ class Prefix(Struct, eq=False, weakref=True):
 
 
 class WaitStats(NamedTuple):
-    """What a message about a wait says."""
+    """The figures that the log line of a long wait gives."""
 
     have: int
     step: int
@@ -171,7 +171,7 @@ class WaitStats(NamedTuple):
 
 
 class Overview(NamedTuple):
-    """What an onlooker is told of a round."""
+    """Monitoring snapshot of a round, for `top` and Prometheus."""
 
     step: int
     published_step: int
@@ -195,7 +195,7 @@ class Overview(NamedTuple):
 
 
 class Snapshot(NamedTuple):
-    """All that a round holds at one moment, except waiting calls."""
+    """The whole state of a round at one moment, except waiting calls."""
 
     step: int
     published_step: int

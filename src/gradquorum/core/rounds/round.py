@@ -51,7 +51,7 @@ from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 
 MAX_STEP = 2**63 - 1
 _COMPACTION_SECONDS = 0.1
-"""How long an apply waits for a compaction before it looks whether that was given up."""
+"""Seconds that an apply waits for a compaction before it checks whether that was given up."""
 
 
 class Round:
@@ -671,13 +671,13 @@ class Round:
             return min([batch.serial for batch in batches], default=self._serial)
 
     def wait_stats(self) -> WaitStats:
-        """Return what a message about a wait says."""
+        """Return the figures for the log line of a long wait."""
         with self._lock:
             self._recover()
             return WaitStats(self._open.num_gradients, self.step, self._num_stale)
 
     def overview(self) -> Overview:
-        """Return what an onlooker is told of this moment."""
+        """Return a monitoring snapshot."""
         with self._lock:
             self._recover()
             live = sort_workers([worker for worker, is_live in self._membership.all.items() if is_live])

@@ -1,4 +1,4 @@
-"""What a thread waits on: a waiter of its own, which the deciding call fills and wakes."""
+"""Waiters: each blocked thread has its own, which the deciding call fills and wakes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ RLock = Any
 """`threading.RLock` is a function to the type checker. One lock for a round and all that belongs to it."""
 
 _LOOK_UP_SECONDS = 0.5
-"""How long the main thread may miss a signal: see `Waiter.wait`."""
+"""The longest that the main thread may miss a signal: see `Waiter.wait`."""
 
 
 class Handle:
@@ -79,7 +79,7 @@ class Ticket(Waiter, eq=False, kw_only=True):
     num_required: int
     exact: bool
     batch: Batch | None = None
-    """What it will deliver. Guarded by the round's lock until woken."""
+    """The round that it will deliver. Guarded by the round's lock until woken."""
 
     @property
     def decided(self) -> bool:

@@ -1,4 +1,4 @@
-"""The clock by which everything here waits."""
+"""The monotonic clock and deadlines on it."""
 
 from __future__ import annotations
 

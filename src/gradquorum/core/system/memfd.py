@@ -200,7 +200,7 @@ class MemoryFile:
 
 
 class MemoryHandle(NamedTuple):
-    """Where memory is found."""
+    """The address by which another process finds a memory file."""
 
     process: int
     """Its number."""

@@ -1,4 +1,4 @@
-"""The library's own threads."""
+"""Threads, events and locks that stay sound under Ctrl-C and at the exit of the interpreter."""
 
 from __future__ import annotations
 

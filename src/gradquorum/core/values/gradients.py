@@ -1,4 +1,4 @@
-"""Sparse gradients as values: what workers offer, and what a take returns."""
+"""Gradients as values: the slices that workers offer, and the results of takes."""
 
 from __future__ import annotations
 

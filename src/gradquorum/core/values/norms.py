@@ -45,7 +45,7 @@ class Norm:
         return cls(largest, math.sqrt(math.fsum((part.scale / largest * part.root) ** 2 for part in parts)))
 
     def factor(self, max_norm: float) -> float | None:
-        """Return what to multiply by so that the norm is at most `max_norm`; None for nothing to do.
+        """Return the factor that brings the norm down to `max_norm`; None if it is not above it.
 
         NaN if the norm is that of values which are not all finite: no factor could be right.
         """

@@ -1,4 +1,4 @@
-"""What an apply returns."""
+"""The receipt that an apply returns."""
 
 import copy
 import enum
@@ -8,7 +8,7 @@ from msgspec import Struct
 
 
 class ApplyStatus(enum.Enum):
-    """What happened to a gradient."""
+    """The outcome of an apply."""
 
     ACCEPTED = "accepted"
     """It is in the round and counts once; with `Weighted`, by the weight of its lag."""
