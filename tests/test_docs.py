@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 import gradquorum as gq
+from gradquorum.targets.process.protocol import messages
 
 ROOT = Path(__file__).parent.parent
 DOCS = ROOT / "docs"
@@ -30,6 +31,16 @@ def test_overview_names_everything_public():
     names |= {status.name for status in gq.ApplyStatus}
     missing = names - words
     assert not missing
+
+
+def test_internals_list_the_messages_of_the_server():
+    page = (DOCS / "internals.md").read_text(encoding="utf-8")
+    section = page.partition("## Wire format of the server")[2].partition("\n## ")[0]
+    kinds = [kind for kind in vars(messages).values() if isinstance(kind, type) and issubclass(kind, messages.Struct)]
+    tags = {kind.__name__: kind.__struct_config__.tag for kind in kinds if kind is not messages.Struct}
+    listed = {name: int(tag) for tag, name in re.findall(r"(\d+)\s`([A-Z]\w+)`", section)}
+    assert listed == {name: tag for name, tag in tags.items() if tag is not None}
+    assert f"version {messages.VERSION}," in section
 
 
 def prose_of(page):
