@@ -1,4 +1,4 @@
-"""The arithmetic of SEMANTICS 3, written down once more: rows in dicts, one NumPy operation at a time."""
+"""The promised arithmetic, written down once more: rows in dicts, one NumPy operation at a time."""
 
 import ml_dtypes
 import numpy as np

@@ -1,4 +1,4 @@
-"""SEMANTICS 2, the table: what an apply refuses, in which order, with which words, and that nothing changes."""
+"""What an apply refuses, in which order, with which words, and that nothing changes (docs/guarantees.md, "Apply")."""
 
 import itertools
 

@@ -1,4 +1,4 @@
-"""CASES, input forms (I1-I12), cost (C1; C2 and C3 are in test_memory.py) and hostile input (H1, H2)."""
+"""Inputs that went wrong in other libraries: their forms, their cost, and those that crashed them."""
 
 import numpy as np
 import pytest

@@ -1,4 +1,4 @@
-"""CASES, steps, receipts and waiting (S1-S18), each named after its number."""
+"""Steps, receipts and waiting: situations that went wrong in other libraries."""
 
 import logging
 import threading

@@ -1,4 +1,4 @@
-"""CASES, values (V1-V12), each named after its number."""
+"""Values of the mean that came out wrong in other libraries."""
 
 import itertools
 

@@ -1,4 +1,4 @@
-"""SEMANTICS 4: close, `with`, and what calls of a closed handle do."""
+"""Close, `with`, and what calls of a closed handle do (docs/guarantees.md, "Take")."""
 
 import numpy as np
 import pytest

@@ -1,4 +1,4 @@
-"""SEMANTICS 1: construction and members."""
+"""Construction and members (docs/guarantees.md, "Construction")."""
 
 import ml_dtypes
 import numpy as np

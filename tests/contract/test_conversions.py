@@ -1,4 +1,4 @@
-"""SEMANTICS 2: what an apply accepts as ids, shapes, steps and values."""
+"""What an apply accepts as ids, shapes, steps and values (docs/guarantees.md, "Apply")."""
 
 import numpy as np
 import pytest

@@ -1,4 +1,4 @@
-"""SEMANTICS 4: detached and delivered. What is cut off between the two is kept whole."""
+"""Detached and delivered. What is cut off between the two is kept whole (docs/guarantees.md, "Take")."""
 
 import asyncio
 import threading

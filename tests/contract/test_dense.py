@@ -1,4 +1,4 @@
-"""SEMANTICS 8: the dense sibling."""
+"""The dense sibling (docs/guarantees.md, "Dense gradients")."""
 
 import numpy as np
 import pytest

@@ -1,4 +1,4 @@
-"""SEMANTICS 9: errors are ours and the built-in's, and pickle with their attributes."""
+"""Errors are ours and the built-in's, and pickle with their attributes (docs/guarantees.md, "Errors")."""
 
 import concurrent.futures
 import copy

@@ -1,4 +1,4 @@
-"""SEMANTICS 1: a local accumulator used in a forked child raises."""
+"""A local accumulator used in a forked child raises (docs/guarantees.md, "Construction")."""
 
 import os
 import subprocess

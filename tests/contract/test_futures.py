@@ -1,4 +1,4 @@
-"""SEMANTICS 4: takes as futures and coroutines."""
+"""Takes as futures and coroutines (docs/guarantees.md, "Take")."""
 
 import asyncio
 import concurrent.futures

@@ -1,4 +1,4 @@
-"""SEMANTICS 1: a group is one round with several members."""
+"""A group is one round with several members (docs/guarantees.md, "Construction")."""
 
 import pickle
 

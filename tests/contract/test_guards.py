@@ -1,4 +1,4 @@
-"""SEMANTICS 7: NaN and infinities, budgets."""
+"""NaN and infinities, budgets (docs/guarantees.md, "Guards and budgets")."""
 
 import numpy as np
 import pytest

@@ -1,4 +1,4 @@
-"""SEMANTICS 2: judgement, receipts and safe retries."""
+"""Judgement, receipts and safe retries (docs/guarantees.md, "Apply")."""
 
 import threading
 import warnings

@@ -1,4 +1,4 @@
-"""SEMANTICS 2: lending, and what the caller may do with its arrays."""
+"""Lending, and what the caller may do with its arrays (docs/guarantees.md, "Apply")."""
 
 import numpy as np
 import pytest

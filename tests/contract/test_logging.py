@@ -1,4 +1,4 @@
-"""SEMANTICS 4: a take that has waited long says so in the log."""
+"""A take that has waited long says so in the log (docs/guarantees.md, "Take")."""
 
 import asyncio
 import contextlib

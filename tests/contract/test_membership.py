@@ -1,4 +1,7 @@
-"""SEMANTICS 6: expected workers, contributions per worker, takes that nobody can satisfy any more."""
+"""Expected workers, contributions per worker, takes that nobody can satisfy any more.
+
+See docs/guarantees.md, "Membership".
+"""
 
 import time
 

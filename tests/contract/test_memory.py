@@ -1,4 +1,4 @@
-"""SEMANTICS 3 and 8, CASES C2: memory between calls."""
+"""Memory between calls is bounded by the distinct rows (docs/guarantees.md, "Contents of a round")."""
 
 import gc
 import tracemalloc

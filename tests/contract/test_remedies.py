@@ -1,4 +1,4 @@
-"""Refusals say what to do: TensorFlow's own words first, where SEMANTICS has them, then the remedy."""
+"""Refusals say what to do: TensorFlow's own words first, where we promise them, then the remedy."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""SEMANTICS 3: what a round holds, to the bit."""
+"""What a round holds, to the bit (docs/guarantees.md, "Contents of a round")."""
 
 import itertools
 

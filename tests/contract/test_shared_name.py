@@ -1,4 +1,4 @@
-"""SEMANTICS 1: `shared_name` within one target."""
+"""`shared_name` within one target (docs/guarantees.md, "Construction")."""
 
 import gc
 

@@ -1,4 +1,4 @@
-"""SEMANTICS 5: steps, publishing, rounds."""
+"""Steps, publishing, rounds (docs/guarantees.md, "Steps")."""
 
 import copy
 import logging

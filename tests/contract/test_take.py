@@ -1,4 +1,4 @@
-"""SEMANTICS 4: what a take returns, how long it waits, and how it fails."""
+"""What a take returns, how long it waits, and how it fails (docs/guarantees.md, "Take")."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""SEMANTICS 4: the decision falls where the quorum is reached. Strict FIFO."""
+"""The decision falls where the quorum is reached. Strict FIFO (docs/guarantees.md, "Take")."""
 
 import pytest
 

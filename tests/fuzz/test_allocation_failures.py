@@ -1,4 +1,4 @@
-"""SEMANTICS 4, the two points, when each allocation of an apply and of a take fails in turn."""
+"""No round is lost when each allocation of an apply and of a take fails in turn (docs/guarantees.md, "Take")."""
 
 import contextlib
 import gc

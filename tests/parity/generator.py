@@ -4,7 +4,7 @@ A program is a pure function of `(seed, number)`. The generator models the round
 step must come to: a take is only asked for when it can be served (TensorFlow would wait for ever), and a
 gradient with a fault is refused by both sides with the same words.
 
-What is left out, because the two differ on purpose or TensorFlow cannot be asked (SEMANTICS 2 and 3):
+What is left out, because the two differ on purpose or TensorFlow cannot be asked:
 
 - ids that are unsorted, repeated or negative; subnormal numbers;
 - values of another dtype, and a `local_step` of several entries: TensorFlow's process dies;

@@ -183,7 +183,7 @@ WORDS = [
     ("num_required", r"Argument (num_required must be positive, but was -?\d+)$"),
     ("message", r"(.*)"),
 ]
-"""Which part of TensorFlow's message must be in ours, where SEMANTICS 2 and 4 ask for less than all of it."""
+"""Which part of TensorFlow's message must be in ours, where the guarantees ask for less than all of it."""
 
 
 def words(message):

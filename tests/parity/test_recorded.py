@@ -36,7 +36,7 @@ MESSAGES = {
     "dense": r"Shape mismatch: expected \[.*\], got \[.*\]",
     "num_required": r"Argument num_required must be positive, but was (0|-\d)",
 }
-"""Every way to refuse that we have in common with TensorFlow: SEMANTICS 2, rows 2 to 8 and 10; 4; and 8."""
+"""Every way to refuse that we have in common with TensorFlow."""
 
 
 def faults_of(program, make, trace):

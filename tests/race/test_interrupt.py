@@ -1,4 +1,4 @@
-"""SEMANTICS 4: Ctrl-C interrupts a waiting take at once in the main thread, and loses nothing.
+"""Ctrl-C interrupts a waiting take at once in the main thread, and loses nothing (docs/guarantees.md, "Take").
 
 An interval timer raises KeyboardInterrupt at random moments of a take, thousands of times. CPython looks at signals at
 function entries, backward jumps and after calls of C functions: so nothing comes between the return of `take_grad`

@@ -1,4 +1,4 @@
-"""SEMANTICS 4, CASES S7 and S15 as races: back to back, no pause, many times."""
+"""The call that reaches the quorum decides, also in races: back to back, no pause, many times."""
 
 import itertools
 import threading

@@ -1,4 +1,4 @@
-"""CASES H3, H5, H6: clients that send nonsense, too much, too little, or nothing. Nothing is ever unpickled."""
+"""Clients that send nonsense, too much, too little, or nothing. Nothing is ever unpickled."""
 
 import contextlib
 import itertools
