@@ -16,6 +16,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.core.checkpoint.files import read_checkpoint, read_spec
+from gradquorum.targets import checkpoint_folder
 from gradquorum.targets.process.server import checkpoints
 from gradquorum.targets.process.server import handlers as requests
 from gradquorum.targets.process.server.registry import HostedRound
@@ -323,7 +324,7 @@ def test_round_whose_file_cannot_be_removed_stays_open_and_kept(folder, monkeypa
         for acc in (remote, server.accumulator("float32", (10, 1), "emb")):
             accept(remote, [0], [1.0])
             with monkeypatch.context() as patch:
-                patch.setattr(checkpoints, "sync_folder", fail)  # the file is gone by then
+                patch.setattr(checkpoint_folder, "sync_folder", fail)  # the file is gone by then
                 with pytest.raises(gq.GradQuorumError, match="cannot be removed, and so its round is not closed"):
                     acc.close(for_all=True)
             assert not acc.closed

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from gradquorum.core.engine import TENSOR_MEMORY
 from gradquorum.core.errors import no_memory
@@ -15,12 +14,12 @@ from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.inputs.validation import CheckedDense, CheckedGradient, CheckedSparse, plain_sparse
 from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.values.receipts import ApplyReceipt
-from gradquorum.targets.codec import to_worker
+from gradquorum.targets.coalescing import coalesce, is_coalesced
+from gradquorum.targets.codec import to_worker, unpack_receipt
 from gradquorum.targets.process.client.connection import Connection
 from gradquorum.targets.process.client.session import Client
 from gradquorum.targets.process.protocol import messages as m
 from gradquorum.targets.process.protocol.layout import gradient_parts, is_lent, write
-from gradquorum.targets.process.protocol.receipts import to_receipt
 
 INLINE_BYTES = 1 << 12
 """Up to here a gradient travels within the message."""
@@ -50,7 +49,7 @@ class Sender:
         """
         copied = not is_lent(self._members, gradient_parts(gradients)[0])
         try:
-            gradients = [_merged(*one, copied) for one in zip(self._mergers, gradients, strict=True)]
+            gradients = [_coalesced(*one, copied) for one in zip(self._mergers, gradients, strict=True)]
         except MemoryError as error:
             raise no_memory(error) from error
         return self._send_arrays(gradients, options)
@@ -86,7 +85,8 @@ class Sender:
     def _send(
         self, parts: tuple[m.Part, ...], num_bytes: int, write_to: Callable[[Any], None], options: ApplyOptions
     ) -> ApplyReceipt:
-        return to_receipt(self._client.with_connection(self._exchange, options, parts, num_bytes, write_to))
+        reply = self._client.with_connection(self._exchange, options, parts, num_bytes, write_to)
+        return unpack_receipt(reply.status, reply.step, reply.lag, reply.num_accumulated, reply.first_status)
 
     def _exchange(
         self,
@@ -161,27 +161,20 @@ class Sender:
         return connection.add_block(reply)
 
 
-def _merged(merger: Any, gradient: CheckedSparse | CheckedDense, copied: bool) -> CheckedSparse | CheckedDense:
-    """Return a gradient whose ids are there once each and ascend, so that the server can lend it to the round.
+def _coalesced(merger: Any, gradient: CheckedSparse | CheckedDense, copied: bool) -> CheckedSparse | CheckedDense:
+    """Coalesce a sparse gradient, so that the server can lend it to the round without a copy.
 
     Args:
         merger: None for a gradient that must stay as it is.
         gradient: sparse or dense.
-        copied: whether the server will not lend it; it orders what it copies, so only repeats are merged.
+        copied: whether the server will copy it. The copy sorts, so only repeats are worth the work here.
     """
-    if merger is None or gradient.row_shape is None or not isinstance(gradient, CheckedSparse):
+    if merger is None or not isinstance(gradient, CheckedSparse):
         return gradient
-    indices, values = gradient.indices, gradient.values
-    if len(indices) < 2 or _ascend(indices) or (copied and _ascend(np.sort(indices))):
+    if copied and (is_coalesced(gradient.indices) or is_coalesced(np.sort(gradient.indices))):
         return gradient
-    block = merger.block(indices, values)
-    indices, values, _ = merger.merge([block], gradient.row_shape, 1)
-    return gradient._replace(indices=indices, values=values)
-
-
-def _ascend(ids: NDArray[np.int64]) -> bool:
-    """Return whether ids ascend without repeats."""
-    return bool((ids[1:] > ids[:-1]).all())
+    indices, values = coalesce(merger, gradient)
+    return gradient if indices is gradient.indices else gradient._replace(indices=indices, values=values)
 
 
 def _rounded(num_bytes: int) -> int:

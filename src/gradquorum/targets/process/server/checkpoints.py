@@ -11,17 +11,16 @@ import logging
 import os
 import threading
 from collections.abc import Callable, Iterator
-from urllib.parse import quote, unquote
 
-from gradquorum.core.checkpoint.files import HALF_WRITTEN, read_checkpoint, read_spec, sync_folder, write_checkpoint
+from gradquorum.core.checkpoint.files import HALF_WRITTEN, read_checkpoint, read_spec, write_checkpoint
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError, ResourceExhaustedError
 from gradquorum.core.host.host import RoundHost
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.rounds.waiters import Handle
+from gradquorum.targets.checkpoint_folder import file_name, is_same_file, remove_durably, shared_name_of, try_lock
 from gradquorum.targets.interface import PRIVATE
 from gradquorum.targets.process.protocol.specs import from_json, to_json
 
-_SUFFIX = ".safetensors"
 _LOCK_NAME = ".gradquorum.lock"
 _MAX_NAME_BYTES = 255
 """What Linux allows."""
@@ -49,16 +48,15 @@ class Checkpoints:
                 f"checkpoint: expected a directory that can be made and written to: {error}"
             ) from error
         try:
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if not try_lock(self._lock):
+                raise InvalidArgumentError(
+                    f"checkpoint: expected a directory of this server's own, but another server uses {self._directory}"
+                )
             for name in os.listdir(self._directory):
                 if HALF_WRITTEN.fullmatch(name):  # of a server that was killed
                     os.unlink(os.path.join(self._directory, name))
         except BaseException as error:
             os.close(self._lock)
-            if isinstance(error, BlockingIOError):
-                raise InvalidArgumentError(
-                    f"checkpoint: expected a directory of this server's own, but another server uses {self._directory}"
-                ) from None
             if isinstance(error, OSError):
                 raise InvalidArgumentError(f"checkpoint: cannot use {self._directory}: {error}") from error
             raise
@@ -71,7 +69,7 @@ class Checkpoints:
         """
         if shared_name.startswith(PRIVATE):
             return None
-        name = _file_name(shared_name)
+        name = file_name(shared_name)
         if len(name) > _MAX_NAME_BYTES:
             raise InvalidArgumentError(
                 f"shared_name: expected one that makes a file name of at most {_MAX_NAME_BYTES} bytes, as this server "
@@ -85,17 +83,14 @@ class Checkpoints:
         Raises:
             FileNotFoundError: ours was removed.
         """
-        if not os.path.samestat(os.fstat(self._lock), os.stat(self._lock_path)):
+        if not is_same_file(self._lock, self._lock_path):
             raise FileNotFoundError(f"{self._directory} was removed, and there is another folder in its place")
 
     def kept(self) -> Iterator[tuple[str, RoundFile]]:
         """Return the names and the files of the rounds that are kept here. Other files of the folder are left alone."""
         for name in sorted(os.listdir(self._directory)):
-            try:
-                shared_name = unquote(name.removesuffix(_SUFFIX), errors="surrogatepass")
-            except UnicodeDecodeError:
-                continue
-            if name == _file_name(shared_name) and not shared_name.startswith(PRIVATE):
+            shared_name = shared_name_of(name)
+            if shared_name is not None and not shared_name.startswith(PRIVATE):
                 yield shared_name, RoundFile(os.path.join(self._directory, name), self._check_there)
 
     def refresh(self) -> None:
@@ -110,10 +105,6 @@ class Checkpoints:
                 fcntl.flock(self._lock, fcntl.LOCK_UN)  # a child forked a moment ago may still have the descriptor, too
             lock, self._lock = self._lock, -1  # the number will be another file's
             os.close(lock)
-
-
-def _file_name(shared_name: str) -> str:
-    return quote(shared_name, safe="", errors="surrogatepass") + _SUFFIX
 
 
 class RoundFile:
@@ -207,8 +198,7 @@ class RoundFile:
                 return
             try:
                 self._check_folder()
-                os.unlink(self.path)
-                sync_folder(os.path.dirname(self.path))
+                remove_durably(self.path)
             except FileNotFoundError:
                 pass  # perhaps with our folder
             except OSError as error:

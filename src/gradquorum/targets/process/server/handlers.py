@@ -30,7 +30,7 @@ from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.values.receipts import ApplyReceipt
-from gradquorum.targets.codec import from_text, from_worker, to_text
+from gradquorum.targets.codec import from_text, from_worker, pack_receipt, to_text
 from gradquorum.targets.process.client.overviews import to_overviews
 from gradquorum.targets.process.protocol import messages as m
 from gradquorum.targets.process.protocol.channel import HEARTBEAT_SECONDS, BrokenChannel
@@ -42,7 +42,6 @@ from gradquorum.targets.process.protocol.layout import (
     late_error_of,
     num_gradient_bytes,
 )
-from gradquorum.targets.process.protocol.receipts import to_judged
 from gradquorum.targets.process.protocol.specs import from_spec, to_spec
 from gradquorum.targets.process.protocol.state import pack, unpack
 from gradquorum.targets.process.server.registry import HostedRound
@@ -123,7 +122,7 @@ def _apply(link: Link, message: m.Apply) -> m.Judged | m.Reclaimed:
         return m.Reclaimed(link.blocks.reclaimed())
     if link.server.room.wanting:  # others need the memory: the client is not to keep it
         link.blocks.reclaim()
-    return to_judged(receipt, link.blocks.freed(), link.blocks.reclaimed())
+    return m.Judged(*pack_receipt(receipt), link.blocks.freed(), link.blocks.reclaimed())
 
 
 def _judge(link: Link, message: m.Apply) -> ApplyReceipt | None:

@@ -9,7 +9,6 @@ import os
 import threading
 import weakref
 from queue import Empty, SimpleQueue
-from typing import Any
 
 from gradquorum.core.errors import ClosedError, GradQuorumError, InvalidArgumentError
 from gradquorum.core.host.compaction import Compactor
@@ -21,6 +20,7 @@ from gradquorum.core.rounds.waiters import Handle, RLock
 from gradquorum.core.system.background import background
 from gradquorum.core.system.clock import monotonic
 from gradquorum.targets.interface import PRIVATE
+from gradquorum.targets.leases import LeaseTable
 from gradquorum.targets.local import LocalTarget
 from gradquorum.targets.process.protocol.reentrancy import is_inside, log_discarded
 from gradquorum.targets.process.server.checkpoints import Checkpoints, RoundFile
@@ -68,8 +68,7 @@ class HostedRound:
         self.closed = False
         self._log_failure_at: float | None = None
         """When to log the next failure to save the round; None if the last time went well."""
-        self.leases: dict[Worker, set[Any]] = {}
-        """The sessions over which each worker has joined: it leaves when the last of them ends."""
+        self.leases = LeaseTable()
 
         if file is not None and file.exists:
             file.restore(self.host, keeper)
@@ -236,17 +235,12 @@ class Rounds:
     def lease(self, hosted: HostedRound, worker: Worker, session: object) -> bool:
         """Keep a worker alive as long as a session; return whether another session does so, too."""
         with self._lock:
-            sessions = hosted.leases.setdefault(worker, set())
-            sessions.add(session)
-            return len(sessions) > 1
+            return hosted.leases.acquire(worker, session)
 
     def end_lease(self, hosted: HostedRound, worker: Worker, session: object) -> None:
         """End the lease of a session; with the last one the worker leaves."""
         with self._lock:
-            sessions = hosted.leases.get(worker, set())
-            sessions.discard(session)
-            if not sessions:
-                hosted.leases.pop(worker, None)
+            if hosted.leases.release(worker, session):
                 hosted.round.leave(worker)
 
     def all(self) -> list[HostedRound]:

@@ -1,0 +1,28 @@
+"""Coalescing of a sparse gradient in the worker, so that a remote target sends each row once."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gradquorum.core.inputs.validation import CheckedSparse
+
+
+def is_coalesced(indices: NDArray[np.int64]) -> bool:
+    """Return whether the indices ascend without repeats."""
+    return len(indices) < 2 or bool((indices[1:] > indices[:-1]).all())
+
+
+def coalesce(merger: Any, gradient: CheckedSparse) -> tuple[Any, Any]:
+    """Return a gradient's indices and values, sorted and with repeats summed; its own arrays if nothing is to do.
+
+    Args:
+        merger: the member's entry of `make_mergers`. None leaves the gradient as it is.
+        gradient: is not modified.
+    """
+    indices, values = gradient.indices, gradient.values
+    if merger is not None and gradient.row_shape is not None and not is_coalesced(indices):
+        indices, values, _ = merger.merge([merger.block(indices, values, lend=True)], gradient.row_shape, 1)
+    return indices, values
