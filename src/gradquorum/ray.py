@@ -8,6 +8,7 @@ from concurrent.futures import Future
 from typing import Any, NamedTuple, Self, TypeVar
 
 from gradquorum.api.base import AbstractAccumulator
+from gradquorum.api.internal import check_take, target_of, with_target
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_timeout, check_worker
 from gradquorum.core.inputs.arrays import as_integer
@@ -44,11 +45,11 @@ class Pipeline:
         if not 1 <= number <= 64:
             raise InvalidArgumentError(f"max_in_flight: expected 1 to 64, got {number}")
         target = _on_ray(accumulator)
-        from gradquorum.targets.ray.client.pipeline import SubmittingTarget, submitting
+        from gradquorum.targets.ray.client.pipeline import SubmittingTarget
 
         self._handle = target  # it closes when nobody refers to it
         self._target = SubmittingTarget(target._sender, target._client, number)
-        self._accumulator = submitting(accumulator, self._target)
+        self._accumulator = with_target(accumulator, self._target)
         weakref.finalize(self, self._target.end).atexit = False
 
     def submit_apply(self, *gradient: Any, **options: Any) -> Future[ApplyReceipt]:
@@ -104,7 +105,7 @@ def take_shards(
         timeout: seconds, 0 or more; None for no limit.
     """
     target = _on_ray(accumulator)
-    number = accumulator._check_take(num_required, exact=False)
+    number = check_take(accumulator, num_required, exact=False)
     parts, detached = target._taker.take_shards(number, check_timeout(timeout))
     return ShardedGradient(parts, detached.num_gradients, detached.step, detached.workers)
 
@@ -140,7 +141,7 @@ def _on_ray(accumulator: AbstractAccumulator[Any]) -> Any:
     from gradquorum.targets.ray.client.target import RayTarget
     from gradquorum.targets.ray.client.unpickling import PendingTarget
 
-    target = accumulator._target
+    target = target_of(accumulator)
     if not isinstance(target, (RayTarget, PendingTarget)):
         raise InvalidArgumentError(f"accumulator: expected one on Ray, got {accumulator!r}")
     return target

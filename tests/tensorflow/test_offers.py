@@ -119,7 +119,7 @@ def test_round_of_a_take_that_is_cut_off_goes_back(acc, offers):
     assert acc.take_grad(1, timeout=TIMEOUT).values.tolist() == [[6.0]]
 
 
-def test_withdrawal_that_a_server_does_not_answer_holds_up_no_other_run(watched):
+def test_withdrawal_that_a_server_does_not_answer_holds_up_no_other_run(watched, monkeypatch):
     from gradquorum.tensorflow.run_finalizers import catch_up
 
     withdrawing, go_on = threading.Event(), threading.Event()
@@ -130,9 +130,10 @@ def test_withdrawal_that_a_server_does_not_answer_holds_up_no_other_run(watched)
             return go_on.wait(TIMEOUT) and super().cancel()
 
     class Silent:
-        def _submit_take_if(self, num_required, accept):
+        def submit_take_if(self, num_required, accept):
             return Future()
 
+    monkeypatch.setattr("gradquorum.tensorflow.pending_takes.submit_take_if", Silent.submit_take_if)
     offers = watched(Silent())
     number, line = begin(offers)
     del line
@@ -201,11 +202,11 @@ def test_take_that_cannot_begin_leaves_nothing(acc, offers):
     assert not offers._takes
 
 
-def test_round_whose_delivery_could_not_be_told_is_logged(watched, run_thread, caplog):
+def test_round_whose_delivery_could_not_be_told_is_logged(watched, run_thread, caplog, monkeypatch):
     class Broken:
         """A target whose connection breaks when the round is on its way."""
 
-        def _submit_take_if(self, num_required, accept):
+        def submit_take_if(self, num_required, accept):
             future = concurrent.futures.Future()
             future.set_running_or_notify_cancel()
 
@@ -216,6 +217,7 @@ def test_round_whose_delivery_could_not_be_told_is_logged(watched, run_thread, c
             self.taking = run_thread(take)
             return future
 
+    monkeypatch.setattr("gradquorum.tensorflow.pending_takes.submit_take_if", Broken.submit_take_if)
     broken = Broken()
     offers = watched(broken)
     number, line = begin(offers)

@@ -11,7 +11,7 @@ import time
 import warnings
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Generator, Iterable, Mapping
 from typing import Any, Generic, Self, TypeVar, cast
 
 from numpy.typing import NDArray
@@ -78,7 +78,326 @@ class AbstractAccumulator(ABC, Generic[R]):
         self._needs_worker = spec.options.needs_worker
         self._weight_dtypes = [dtype for dtype in spec.weight_dtypes() if dtype is not None]
 
-    # Applies
+    @classmethod
+    def _attached(cls, spec: RoundSpec, shared_name: str | None, name: str, target: object) -> Self:
+        """Return a handle made from a spec that has been checked."""
+        self = cls.__new__(cls)
+        AbstractAccumulator.__init__(self, spec, shared_name, name, target)
+        return self
+
+    @property
+    def name(self) -> str:
+        """The last component of the name that was given to the constructor."""
+        return self._name
+
+    @property
+    def engine(self) -> EngineName:
+        """The engine that does the arithmetic: ``"native"`` or ``"reference"``."""
+        return cast(EngineName, self._target.engine_name)
+
+    @property
+    def closed(self) -> bool:
+        """Whether this handle is closed."""
+        return self._target.closed
+
+    # Contents of the round
+
+    def num_accumulated(self, name: str | None = None) -> int:
+        """Return the number of gradients in the open round.
+
+        Args:
+            name: ignored; for TensorFlow compatibility.
+
+        Raises:
+            ClosedError: this handle is closed.
+        """
+        return self._target.control(control.NumAccumulated())
+
+    @property
+    def num_undelivered(self) -> int:
+        """The number of rounds whose take was interrupted. The next takes get them, one each."""
+        return self._target.control(control.NumUndelivered())
+
+    @property
+    def num_deferred(self) -> int:
+        """The number of late gradients that wait for the next round, with ``staleness=Defer()``."""
+        return self._target.control(control.NumDeferred())
+
+    def discard(self) -> int:
+        """Drop the gradients of the open round and those deferred to the next; return how many there were.
+
+        The step and the workers' sequence numbers stay.
+
+        Raises:
+            ClosedError: this handle is closed.
+        """
+        return self._target.control(control.Discard())
+
+    # Steps
+
+    @property
+    def global_step(self) -> int:
+        """The round's step. It is ahead of `published_step` while a taker updates the parameters."""
+        return self._target.control(control.GlobalStep())
+
+    def set_global_step(self, new_global_step: int, name: str | None = None) -> None:
+        """Set the round's step. Accumulated gradients stay, and nothing is published.
+
+        The step may be lowered, which logs a warning, as TensorFlow documents.
+
+        Args:
+            new_global_step: any int64.
+            name: ignored; for TensorFlow compatibility.
+
+        Raises:
+            InvalidArgumentError: `new_global_step` is not an int64. Nothing has changed.
+            ClosedError: this handle is closed.
+        """
+        step = as_integer("new_global_step", new_global_step)
+        before = self._target.control(control.SetGlobalStep(step))
+        if step < before:
+            _logger.warning("%s: global_step was lowered from %d to %d", self._name, before, step)
+
+    @property
+    def published_step(self) -> int:
+        """The step of the parameters that workers can read now, to be passed as `local_step`. 0 at first."""
+        return self._target.control(control.PublishedStep())
+
+    def publish(self, step: int | None = None) -> int:
+        """Announce that the parameters of a step can be read, wake those waiting for them, and return the step.
+
+        Args:
+            step: None for the current one.
+
+        Raises:
+            InvalidArgumentError: `step` is not an int64. Nothing has changed.
+            ClosedError: this handle is closed.
+        """
+        return self._target.control(control.Publish(None if step is None else as_integer("step", step)))
+
+    def wait_published(self, step: int, *, timeout: float | None = None) -> int:
+        """Wait until the published step is at least `step`, and return the published step.
+
+        Args:
+            step: the step to wait for.
+            timeout: seconds, 0 or more; None for no limit.
+
+        Raises:
+            DeadlineExceededError: the step was not published in time.
+            CancelledError: this handle was closed during the wait.
+            ClosedError: this handle is closed.
+        """
+        return self._target.wait_published(as_integer("step", step), check_timeout(timeout))
+
+    # Workers
+
+    @property
+    def num_workers(self) -> int:
+        """The number of named workers that have joined and not left."""
+        return self._target.control(control.NumWorkers())
+
+    def wait_for_workers(self, num_workers: int, *, timeout: float | None = None) -> int:
+        """Wait until there are that many named workers, and return how many there are.
+
+        Call it before the first take if workers that start slowly could otherwise miss the whole training.
+
+        Args:
+            num_workers: 1 or more.
+            timeout: seconds, 0 or more; None for no limit. After 60 seconds, and then every 10 minutes, it logs how
+                many there are.
+
+        Raises:
+            DeadlineExceededError: they did not join in time.
+            CancelledError: this handle was closed during the wait.
+            ClosedError: this handle is closed.
+        """
+        need, deadline, wait = check_count("num_workers", num_workers), Deadline(check_timeout(timeout)), LongWait()
+        self.num_accumulated()  # raises if this is closed
+        while True:
+            try:
+                self.num_accumulated()
+                have = self.num_workers
+            except ClosedError:
+                raise CancelledError("wait_for_workers: the accumulator was closed") from None
+            if have >= need:
+                return have
+            words = f"have {have}, need {need}; those that have failed or left do not count"
+            if deadline.passed:
+                raise DeadlineExceededError(f"wait_for_workers: {words} (after {timeout} s)", have=have, need=need)
+            if wait.is_due():
+                _logger.warning("wait_for_workers has waited %.0f s: %s", wait.seconds, words)
+            time.sleep(deadline.left(_LOOK_SECONDS))
+
+    def last_sequence(self, worker: int | str) -> int:
+        """Return the highest sequence number of a worker that has been judged, or -1 if there is none.
+
+        A restarted worker continues with the number after it.
+
+        Raises:
+            InvalidDTypeError: `worker` is neither an int nor a str.
+            ClosedError: this handle is closed.
+        """
+        return self._target.control(control.LastSequence(check_worker(worker)))
+
+    # Checkpoints
+
+    def state_dict(self) -> dict[str, NDArray[Any]]:
+        """Return a copy of all that the round holds at one moment, as arrays by name. Other calls may go on meanwhile.
+
+        It contains the step, the published step, all gradients accumulated, deferred, or taken but not yet delivered
+        (even if a take is about to return them), with counts and weights, the workers' sequence numbers, and which
+        workers have joined and left; but no waiting calls or recorded arrivals. All arrays are plain NumPy, so a
+        checkpoint of any format can hold them beside the parameters.
+
+        Raises:
+            InvalidArgumentError: a worker's name cannot be encoded in UTF-8.
+            ResourceExhaustedError: there is no memory for the copies.
+            ClosedError: this handle is closed.
+
+        Example:
+            >>> import gradquorum as gq
+            >>> acc = gq.SparseConditionalAccumulator("float32")
+            >>> _ = acc.apply_grad([2], [[1.0]])
+            >>> restored = gq.SparseConditionalAccumulator("float32")
+            >>> restored.load_state_dict(acc.state_dict())
+            >>> restored.take_grad(1).values
+            array([[1.]], dtype=float32)
+        """
+        return self._target.state()
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore a state from `state_dict`, so that the same takes return the same bits.
+
+        The state may come from either engine. It replaces steps and sequence numbers, but no gradients, so the round
+        must hold none. The workers that are there now stay. Waiting takes are served from the restored round, and
+        waiting `wait_published` calls check the restored step.
+
+        Args:
+            state: what `state_dict` returned, for an accumulator or group with the same spec.
+
+        Raises:
+            InvalidArgumentError: `state` is not such a state or has another spec, or the round holds gradients: take or
+                `discard` them first. Nothing has changed.
+            ResourceExhaustedError: there is no memory for the copies. Nothing has changed.
+            ClosedError: this handle is closed.
+        """
+        if isinstance(state, Mapping):
+            state = {name: in_native_order(array) for name, array in state.items()}
+        self._target.load_state(state)
+
+    def save(self, path: str | os.PathLike[str]) -> None:
+        """Write `state_dict` to a file, replacing an old one atomically, so that a crash leaves one of them whole.
+
+        The format is safetensors, which needs the extra ``checkpoint``. If `path` is a symbolic link, the file replaces
+        it.
+
+        Raises:
+            InvalidArgumentError: `path` is not a path, or a worker's name cannot be encoded.
+            OSError: the file could not be written. An existing file is unchanged.
+            GradQuorumError: safetensors is not installed.
+            ClosedError: this handle is closed.
+        """
+        from gradquorum.core.checkpoint.files import write_checkpoint
+
+        write_checkpoint(path, self.state_dict())
+
+    def load(self, path: str | os.PathLike[str]) -> None:
+        """Do the same as `load_state_dict`, with a file written by `save`.
+
+        Raises:
+            InvalidArgumentError: the file is incomplete, not a regular file or not written by `save`; or as for
+                `load_state_dict`. Nothing has changed.
+            OSError: the file could not be read.
+            GradQuorumError: safetensors is not installed.
+            ClosedError: this handle is closed.
+        """
+        from gradquorum.core.checkpoint.files import read_checkpoint
+
+        self.load_state_dict(read_checkpoint(path))
+
+    # Choosing a quorum
+
+    def observe_arrivals(self, num_rounds: int | None = 256) -> None:
+        """Start a new record of when gradients arrive, for the last `num_rounds` rounds; None stops recording.
+
+        Observe while each round waits for all workers: larger quorums than the one that is running look slower than
+        they are. It costs well below a microsecond per gradient, and begins with the open round if that is empty, else
+        with the next.
+
+        Raises:
+            InvalidArgumentError: `num_rounds` is neither None nor an integer of 1 or more.
+            ClosedError: this handle is closed.
+        """
+        if num_rounds is not None:
+            num_rounds = check_count("num_rounds", num_rounds, or_none=True)
+        self._target.control(control.ObserveArrivals(num_rounds))
+
+    def arrivals(self) -> ArrivalReport:
+        """Return, for each quorum, how long the recorded rounds would have waited and how many gradients came too late.
+
+        Print it for a table. `gradquorum.typing.ArrivalReport` explains the figures.
+
+        Raises:
+            ClosedError: this handle is closed.
+        """
+        return self._target.control(control.ReportArrivals())
+
+    def suggest_num_required(self, *, gain: float = 1.0) -> int:
+        """Return the quorum N that would have given the most progress per second: ``N ** gain / mean_wait(N)``.
+
+        Observe while each round waits for all workers; otherwise it tends to return the quorum that is running.
+
+        Args:
+            gain: how much a round gains from more gradients; see `ArrivalReport.suggest_num_required`.
+
+        Raises:
+            InvalidArgumentError: nothing has been recorded (call `observe_arrivals` first), or `gain` is invalid.
+            ClosedError: this handle is closed.
+        """
+        return self.arrivals().suggest_num_required(gain=gain)
+
+    # Closing and pickling
+
+    def close(self, for_all: bool = False) -> int:
+        """Close this handle: its waiting calls end with `CancelledError`, and later calls with `ClosedError`.
+
+        The round closes with its last handle. Closing a closed handle does nothing.
+
+        Args:
+            for_all: close all handles of the round.
+
+        Returns:
+            The number of accepted gradients discarded because no take had delivered them; 0 while other handles keep
+            the round open.
+        """
+        return self._target.close(check_flag("for_all", for_all))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        address = self._target.address
+        if address is None:
+            raise TypeError(
+                f"a local {type(self).__name__} lives in its process and cannot be pickled; to share it with other "
+                "processes, make it with target=, the address of a gradquorum.Server"
+            )
+        key = spawning_key(address) if isinstance(address, str) else None
+        return reattach, (type(self), self._spec, self._target.shared_name, self._name, address, key)
+
+    def __repr__(self) -> str:
+        try:
+            state = f"step {self.global_step}, {self.num_accumulated()} accumulated"
+        except ClosedError:
+            state = "closed" if self.closed else "of another process"
+        except UnavailableError:
+            state = "its server is gone"
+        return f"<{self._name} {self._spec.summary()}: {state}>"
+
+    # Applies: subclasses and workers give them their public signatures
 
     def _apply(
         self,
@@ -156,11 +475,25 @@ class AbstractAccumulator(ABC, Generic[R]):
             stacklevel=level_of_caller(),
         )
 
-    # Takes
+    # Takes: subclasses give them their public signatures
 
     @abstractmethod
     def _build(self, merged: Merged) -> R:
         """Return what a take returns."""
+
+    def _check_take(self, num_required: Any, exact: bool) -> int:
+        number = as_integer("num_required", num_required)
+        exact = check_flag("exact", exact)
+        if number < 1:
+            raise InvalidArgumentError(
+                f"num_required must be positive, but was {number}; give the gradients to wait for, 1 or more"
+            )
+        if exact and self._spec.options.compact:
+            raise InvalidArgumentError(
+                "exact=True: expected an accumulator made with compact=False, got one made with compact=True: it may "
+                "have merged gradients that such a take would have to leave; make it with compact=False"
+            )
+        return number
 
     def _take(self, num_required: Any, timeout: float | None, exact: bool) -> R:
         number = self._check_take(num_required, exact)
@@ -178,33 +511,6 @@ class AbstractAccumulator(ABC, Generic[R]):
     def _submit_take(self, num_required: Any, timeout: float | None, exact: bool) -> concurrent.futures.Future[R]:
         number = self._check_take(num_required, exact)
         return self._target.submit_take(number, check_timeout(timeout), exact, self._build)
-
-    def _submit_take_if(self, num_required: Any, accept: Callable[[R], None]) -> concurrent.futures.Future[R]:
-        """Do what `_submit_take` does, but let `accept` say whether the round is taken: if it raises, it goes back.
-
-        It may block where the target gives each such take a thread of its own, as a server's does.
-        """
-
-        def build(merged: Merged) -> R:
-            result = self._build(merged)
-            accept(result)
-            return result
-
-        return self._target.submit_take(self._check_take(num_required, False), None, False, build)
-
-    def _check_take(self, num_required: Any, exact: bool) -> int:
-        number = as_integer("num_required", num_required)
-        exact = check_flag("exact", exact)
-        if number < 1:
-            raise InvalidArgumentError(
-                f"num_required must be positive, but was {number}; give the gradients to wait for, 1 or more"
-            )
-        if exact and self._spec.options.compact:
-            raise InvalidArgumentError(
-                "exact=True: expected an accumulator made with compact=False, got one made with compact=True: it may "
-                "have merged gradients that such a take would have to leave; make it with compact=False"
-            )
-        return number
 
     def _rounds(self, num_required: Any, num_rounds: Any, timeout: float | None) -> Generator[R, None, None]:
         number = self._check_take(num_required, exact=False)
@@ -230,321 +536,6 @@ class AbstractAccumulator(ABC, Generic[R]):
         except ClosedError:
             if not self._target.closed:  # this is a forked child
                 raise
-
-    # Public: the round and its workers
-
-    @property
-    def name(self) -> str:
-        """The last component of the name that was given to the constructor."""
-        return self._name
-
-    @property
-    def engine(self) -> EngineName:
-        """The engine that does the arithmetic: ``"native"`` or ``"reference"``."""
-        return cast(EngineName, self._target.engine_name)
-
-    @property
-    def closed(self) -> bool:
-        """Whether this handle is closed."""
-        return self._target.closed
-
-    def num_accumulated(self, name: str | None = None) -> int:
-        """Return the number of gradients in the open round.
-
-        Args:
-            name: ignored; for TensorFlow compatibility.
-
-        Raises:
-            ClosedError: this handle is closed.
-        """
-        return self._target.control(control.NumAccumulated())
-
-    @property
-    def global_step(self) -> int:
-        """The round's step. It is ahead of `published_step` while a taker updates the parameters."""
-        return self._target.control(control.GlobalStep())
-
-    def set_global_step(self, new_global_step: int, name: str | None = None) -> None:
-        """Set the round's step. Accumulated gradients stay, and nothing is published.
-
-        The step may be lowered, which logs a warning, as TensorFlow documents.
-
-        Args:
-            new_global_step: any int64.
-            name: ignored; for TensorFlow compatibility.
-
-        Raises:
-            InvalidArgumentError: `new_global_step` is not an int64. Nothing has changed.
-            ClosedError: this handle is closed.
-        """
-        step = as_integer("new_global_step", new_global_step)
-        before = self._target.control(control.SetGlobalStep(step))
-        if step < before:
-            _logger.warning("%s: global_step was lowered from %d to %d", self._name, before, step)
-
-    @property
-    def published_step(self) -> int:
-        """The step of the parameters that workers can read now, to be passed as `local_step`. 0 at first."""
-        return self._target.control(control.PublishedStep())
-
-    def publish(self, step: int | None = None) -> int:
-        """Announce that the parameters of a step can be read, wake those waiting for them, and return the step.
-
-        Args:
-            step: None for the current one.
-
-        Raises:
-            InvalidArgumentError: `step` is not an int64. Nothing has changed.
-            ClosedError: this handle is closed.
-        """
-        return self._target.control(control.Publish(None if step is None else as_integer("step", step)))
-
-    def wait_published(self, step: int, *, timeout: float | None = None) -> int:
-        """Wait until the published step is at least `step`, and return the published step.
-
-        Args:
-            step: the step to wait for.
-            timeout: seconds, 0 or more; None for no limit.
-
-        Raises:
-            DeadlineExceededError: the step was not published in time.
-            CancelledError: this handle was closed during the wait.
-            ClosedError: this handle is closed.
-        """
-        return self._target.wait_published(as_integer("step", step), check_timeout(timeout))
-
-    @property
-    def num_workers(self) -> int:
-        """The number of named workers that have joined and not left."""
-        return self._target.control(control.NumWorkers())
-
-    def wait_for_workers(self, num_workers: int, *, timeout: float | None = None) -> int:
-        """Wait until there are that many named workers, and return how many there are.
-
-        Call it before the first take if workers that start slowly could otherwise miss the whole training.
-
-        Args:
-            num_workers: 1 or more.
-            timeout: seconds, 0 or more; None for no limit. After 60 seconds, and then every 10 minutes, it logs how
-                many there are.
-
-        Raises:
-            DeadlineExceededError: they did not join in time.
-            CancelledError: this handle was closed during the wait.
-            ClosedError: this handle is closed.
-        """
-        need, deadline, wait = check_count("num_workers", num_workers), Deadline(check_timeout(timeout)), LongWait()
-        self.num_accumulated()  # raises if this is closed
-        while True:
-            try:
-                self.num_accumulated()
-                have = self.num_workers
-            except ClosedError:
-                raise CancelledError("wait_for_workers: the accumulator was closed") from None
-            if have >= need:
-                return have
-            words = f"have {have}, need {need}; those that have failed or left do not count"
-            if deadline.passed:
-                raise DeadlineExceededError(f"wait_for_workers: {words} (after {timeout} s)", have=have, need=need)
-            if wait.is_due():
-                _logger.warning("wait_for_workers has waited %.0f s: %s", wait.seconds, words)
-            time.sleep(deadline.left(_LOOK_SECONDS))
-
-    @property
-    def num_undelivered(self) -> int:
-        """The number of rounds whose take was interrupted. The next takes get them, one each."""
-        return self._target.control(control.NumUndelivered())
-
-    @property
-    def num_deferred(self) -> int:
-        """The number of late gradients that wait for the next round, with ``staleness=Defer()``."""
-        return self._target.control(control.NumDeferred())
-
-    def last_sequence(self, worker: int | str) -> int:
-        """Return the highest sequence number of a worker that has been judged, or -1 if there is none.
-
-        A restarted worker continues with the number after it.
-
-        Raises:
-            InvalidDTypeError: `worker` is neither an int nor a str.
-            ClosedError: this handle is closed.
-        """
-        return self._target.control(control.LastSequence(check_worker(worker)))
-
-    def discard(self) -> int:
-        """Drop the gradients of the open round and those deferred to the next; return how many there were.
-
-        The step and the workers' sequence numbers stay.
-
-        Raises:
-            ClosedError: this handle is closed.
-        """
-        return self._target.control(control.Discard())
-
-    # Public: checkpoints
-
-    def state_dict(self) -> dict[str, NDArray[Any]]:
-        """Return a copy of all that the round holds at one moment, as arrays by name. Other calls may go on meanwhile.
-
-        It contains the step, the published step, all gradients accumulated, deferred, or taken but not yet delivered
-        (even if a take is about to return them), with counts and weights, the workers' sequence numbers, and which
-        workers have joined and left; but no waiting calls or recorded arrivals. All arrays are plain NumPy, so a
-        checkpoint of any format can hold them beside the parameters.
-
-        Raises:
-            InvalidArgumentError: a worker's name cannot be encoded in UTF-8.
-            ResourceExhaustedError: there is no memory for the copies.
-            ClosedError: this handle is closed.
-
-        Example:
-            >>> import gradquorum as gq
-            >>> acc = gq.SparseConditionalAccumulator("float32")
-            >>> _ = acc.apply_grad([2], [[1.0]])
-            >>> restored = gq.SparseConditionalAccumulator("float32")
-            >>> restored.load_state_dict(acc.state_dict())
-            >>> restored.take_grad(1).values
-            array([[1.]], dtype=float32)
-        """
-        return self._target.state()
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore a state from `state_dict`, so that the same takes return the same bits.
-
-        The state may come from either engine. It replaces steps and sequence numbers, but no gradients, so the round
-        must hold none. The workers that are there now stay. Waiting takes are served from the restored round, and
-        waiting `wait_published` calls check the restored step.
-
-        Args:
-            state: what `state_dict` returned, for an accumulator or group with the same spec.
-
-        Raises:
-            InvalidArgumentError: `state` is not such a state or has another spec, or the round holds gradients: take or
-                `discard` them first. Nothing has changed.
-            ResourceExhaustedError: there is no memory for the copies. Nothing has changed.
-            ClosedError: this handle is closed.
-        """
-        if isinstance(state, Mapping):
-            state = {name: in_native_order(array) for name, array in state.items()}
-        self._target.load_state(state)
-
-    def save(self, path: str | os.PathLike[str]) -> None:
-        """Write `state_dict` to a file, replacing an old one atomically, so that a crash leaves one of them whole.
-
-        The format is safetensors, which needs the extra ``checkpoint``. If `path` is a symbolic link, the file replaces
-        it.
-
-        Raises:
-            InvalidArgumentError: `path` is not a path, or a worker's name cannot be encoded.
-            OSError: the file could not be written. An existing file is unchanged.
-            GradQuorumError: safetensors is not installed.
-            ClosedError: this handle is closed.
-        """
-        from gradquorum.core.checkpoint.files import write_checkpoint
-
-        write_checkpoint(path, self.state_dict())
-
-    def load(self, path: str | os.PathLike[str]) -> None:
-        """Do the same as `load_state_dict`, with a file written by `save`.
-
-        Raises:
-            InvalidArgumentError: the file is incomplete, not a regular file or not written by `save`; or as for
-                `load_state_dict`. Nothing has changed.
-            OSError: the file could not be read.
-            GradQuorumError: safetensors is not installed.
-            ClosedError: this handle is closed.
-        """
-        from gradquorum.core.checkpoint.files import read_checkpoint
-
-        self.load_state_dict(read_checkpoint(path))
-
-    # Public: choosing a quorum
-
-    def observe_arrivals(self, num_rounds: int | None = 256) -> None:
-        """Start a new record of when gradients arrive, for the last `num_rounds` rounds; None stops recording.
-
-        Observe while each round waits for all workers: larger quorums than the one that is running look slower than
-        they are. It costs well below a microsecond per gradient, and begins with the open round if that is empty, else
-        with the next.
-
-        Raises:
-            InvalidArgumentError: `num_rounds` is neither None nor an integer of 1 or more.
-            ClosedError: this handle is closed.
-        """
-        if num_rounds is not None:
-            num_rounds = check_count("num_rounds", num_rounds, or_none=True)
-        self._target.control(control.ObserveArrivals(num_rounds))
-
-    def arrivals(self) -> ArrivalReport:
-        """Return, for each quorum, how long the recorded rounds would have waited and how many gradients came too late.
-
-        Print it for a table. `gradquorum.typing.ArrivalReport` explains the figures.
-
-        Raises:
-            ClosedError: this handle is closed.
-        """
-        return self._target.control(control.ReportArrivals())
-
-    def suggest_num_required(self, *, gain: float = 1.0) -> int:
-        """Return the quorum N that would have given the most progress per second: ``N ** gain / mean_wait(N)``.
-
-        Observe while each round waits for all workers; otherwise it tends to return the quorum that is running.
-
-        Args:
-            gain: how much a round gains from more gradients; see `ArrivalReport.suggest_num_required`.
-
-        Raises:
-            InvalidArgumentError: nothing has been recorded (call `observe_arrivals` first), or `gain` is invalid.
-            ClosedError: this handle is closed.
-        """
-        return self.arrivals().suggest_num_required(gain=gain)
-
-    # Public: closing and pickling
-
-    def close(self, for_all: bool = False) -> int:
-        """Close this handle: its waiting calls end with `CancelledError`, and later calls with `ClosedError`.
-
-        The round closes with its last handle. Closing a closed handle does nothing.
-
-        Args:
-            for_all: close all handles of the round.
-
-        Returns:
-            The number of accepted gradients discarded because no take had delivered them; 0 while other handles keep
-            the round open.
-        """
-        return self._target.close(check_flag("for_all", for_all))
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self.close()
-
-    @classmethod
-    def _attached(cls, spec: RoundSpec, shared_name: str | None, name: str, target: object) -> Self:
-        """Return a handle made from a spec that has been checked."""
-        self = cls.__new__(cls)
-        AbstractAccumulator.__init__(self, spec, shared_name, name, target)
-        return self
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        address = self._target.address
-        if address is None:
-            raise TypeError(
-                f"a local {type(self).__name__} lives in its process and cannot be pickled; to share it with other "
-                "processes, make it with target=, the address of a gradquorum.Server"
-            )
-        key = spawning_key(address) if isinstance(address, str) else None
-        return reattach, (type(self), self._spec, self._target.shared_name, self._name, address, key)
-
-    def __repr__(self) -> str:
-        try:
-            state = f"step {self.global_step}, {self.num_accumulated()} accumulated"
-        except ClosedError:
-            state = "closed" if self.closed else "of another process"
-        except UnavailableError:
-            state = "its server is gone"
-        return f"<{self._name} {self._spec.summary()}: {state}>"
 
 
 def make_options(arguments: dict[str, Any]) -> Options:

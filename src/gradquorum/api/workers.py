@@ -214,23 +214,3 @@ class GroupWorker(AbstractWorker):
     ) -> ApplyReceipt:
         """Offer a gradient with a part for each member, computed on the parameters of `step`."""
         return self._judged(self._offer(check_group(self._members, gradients), weight, copy, timeout))
-
-
-def offer(accumulator: Any, gradient: Any, options: Mapping[str, Any]) -> ApplyReceipt:
-    """Offer a gradient, given whole, to an accumulator, a group, or a worker of one or of a `SyncReplicas`.
-
-    Raises:
-        InvalidArgumentError: it is none of these, or as for its own method. Nothing has changed.
-    """
-    method = getattr(accumulator, "_offered_by", None)
-    if method is None:
-        raise InvalidArgumentError(
-            f"accumulator: expected an accumulator, a group or a worker of one, got {type(accumulator).__name__}"
-        )
-    if method != "apply" and isinstance(gradient, Mapping):
-        raise InvalidArgumentError(
-            f"accumulator: expected a group, or a worker of one, for a mapping, got {type(accumulator).__name__}; "
-            "give the gradient itself"
-        )
-    receipt: ApplyReceipt = getattr(accumulator, method)(gradient, **options)
-    return receipt

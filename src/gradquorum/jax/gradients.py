@@ -12,7 +12,7 @@ from jax.experimental import io_callback
 from jax.experimental.sparse import BCOO
 
 from gradquorum.api.base import AbstractAccumulator
-from gradquorum.api.workers import offer
+from gradquorum.api.internal import build_result, check_take, offer, spec_of, take_as
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 from gradquorum.core.inputs.arguments import check_count, check_flag, check_timeout
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
@@ -146,19 +146,18 @@ def take_grad(
                 f"{name or 'dtype'}: expected a dtype that JAX has without jax_enable_x64, got {spec.dtype.name}; "
                 'set jax.config.update("jax_enable_x64", True), or make the accumulator for a narrower one'
             )
-    number, seconds = accumulator._check_take(num_required, exact), check_timeout(timeout)
+    number, seconds = check_take(accumulator, num_required, exact), check_timeout(timeout)  # also while JAX traces
     sizes = _sizes(specs, size)
 
     def build(merged: Any) -> Any:
-        # An error that is raised here leaves the round as it is: it is not delivered yet.
-        built = accumulator._build(merged)
+        built = build_result(accumulator, merged)
         taken = {"": built} if "" in specs else built
         result = {name: narrowed(name, specs[name], taken[name], sizes.get(name)) for name in specs}
         # On a CPU that is the same memory, which nobody else has.
         return jax.tree.map(jax.device_put, result) if size is None else result
 
     def take() -> Any:
-        return accumulator._target.take(number, seconds, exact, build)
+        return take_as(accumulator, number, seconds, exact, build)
 
     if size is None:
         if is_tracing():
@@ -207,7 +206,7 @@ def _specs(accumulator: Any) -> Mapping[str, SparseSpec | DenseSpec]:
     """Return the spec of each member; the one of an accumulator is called ""."""
     if not isinstance(accumulator, AbstractAccumulator):
         raise InvalidArgumentError(f"accumulator: expected an accumulator or a group, got {type(accumulator).__name__}")
-    return accumulator._spec.members
+    return spec_of(accumulator).members
 
 
 def _sizes(specs: Mapping[str, SparseSpec | DenseSpec], size: Any) -> dict[str, int]:
@@ -222,7 +221,7 @@ def _sizes(specs: Mapping[str, SparseSpec | DenseSpec], size: Any) -> dict[str, 
 
 def _result_of(name: str, spec: SparseSpec | DenseSpec, size: int | None) -> Any:
     """Return what a traced function gets: it must be known before anything is taken."""
-    dims = spec._row_shape
+    dims = spec.shape if isinstance(spec, DenseSpec) else spec.shape[1:]
     if not spec.shape or any(dim is None for dim in dims):
         raise InvalidArgumentError(
             f"{name or 'shape'}: expected an accumulator that knows the shape of what it returns, got {spec.describe()}"
@@ -251,9 +250,9 @@ def narrowed(name: str, spec: SparseSpec | DenseSpec, gradient: Any, size: int |
             f"{name or 'size'}: expected a size of {len(indices)} or more, as the round has so many rows, got {size}. "
             "The round is kept for the next take"
         )
-    if values.shape[1:] != spec._row_shape:  # as may be: a declared shape need not say all dims of a row
+    if values.shape[1:] != spec.shape[1:]:  # as may be: a declared shape need not say all dims of a row
         raise InvalidArgumentError(
-            f"{name or 'shape'}: expected rows of the declared shape {spec._row_shape}, got {values.shape[1:]}. "
+            f"{name or 'shape'}: expected rows of the declared shape {spec.shape[1:]}, got {values.shape[1:]}. "
             "The round is kept for the next take"
         )
     return pad_rows(indices, values, size, padding_id(spec.shape[0] if spec.shape else None))

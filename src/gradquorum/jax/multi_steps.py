@@ -11,6 +11,7 @@ import numpy as np
 from jax.experimental import io_callback
 
 from gradquorum.api.groups import AccumulatorGroup
+from gradquorum.api.internal import build_result, take_as
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_choice, check_count
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
@@ -225,11 +226,10 @@ class MultiSteps:
         group = window.form.group
 
         def build(merged: Any) -> T:
-            # An error that is raised here leaves the round as it is: it is not delivered yet.
-            built = group._build(merged)
+            built = build_result(group, merged)
             return use([narrowed(name, spec, built[name], size) for name, spec in group.members.items()])
 
-        return group._target.take(1, 0.0, False, build)
+        return take_as(group, 1, 0.0, False, build)
 
     def _step(self, structure: Any, state: MultiStepsState, params: Any, extra: Any) -> tuple[Any, MultiStepsState]:
         """Let the transformation inside step with what is held. If it fails, that is held still."""

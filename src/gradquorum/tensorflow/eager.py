@@ -7,6 +7,7 @@ from typing import Any
 
 import tensorflow as tf
 
+from gradquorum.api.internal import build_result, take_as
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.rounds.records import Merged
 from gradquorum.tensorflow.backend import AbstractBackend, as_tensor, plain, set_static_shapes, tensorflow_errors
@@ -36,9 +37,7 @@ class ImmediateBackend(AbstractBackend):
     def take(self, num_required: Any, name: str | None) -> Sequence[Any]:
         if tf.executing_eagerly():
             with tensorflow_errors():
-                number = self._acc._check_take(plain(num_required), False)
-                tensors: list[Any] = self._operations.settled()._target.take(number, None, False, self._as_tensors)
-                return tensors
+                return take_as(self._operations.settled(), plain(num_required), None, False, self._as_tensors)
         result = self._traced().take(num_required, name)
         if self._sparse:
             set_static_shapes(result, tf.TensorShape(self._acc.shape))
@@ -46,7 +45,7 @@ class ImmediateBackend(AbstractBackend):
 
     def _as_tensors(self, merged: Merged) -> list[Any]:
         """Build what a take returns. The round is not delivered yet: an error raised here leaves it as it is."""
-        return [as_tensor(array) for array in as_list(self._acc._build(merged))]
+        return [as_tensor(array) for array in as_list(build_result(self._acc, merged))]
 
     def num_accumulated(self, name: str) -> Any:
         if not tf.executing_eagerly():

@@ -29,7 +29,7 @@ class GatedBackend(AbstractBackend):
 
     def __init__(self, dtype: Any, shape: Any, shared_name: str | None, name: str, reduction_type: Any) -> None:
         spec = SparseSpec(dtype, shape, reduction_type)
-        container = tf.compat.v1.get_default_graph()._container
+        container = tf.compat.v1.get_default_graph()._container  # noqa: SLF001  # TensorFlow has no getter
         with tf.init_scope():  # the graph of the session, and not that of a branch or a loop in it
             graph = tf.compat.v1.get_default_graph()
         self._store = open_store(spec, graph, container, shared_name)

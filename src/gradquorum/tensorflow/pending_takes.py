@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from gradquorum.api.internal import submit_take_if
 from gradquorum.core.errors import CancelledError
 from gradquorum.core.system.clock import monotonic
 from gradquorum.core.system.threads import Daemon, SignalSafeEvent
@@ -140,7 +141,7 @@ class BegunTakes:
         accumulator = self.settled()
         line, is_marked = lifeline(functools.partial(self._cut, number))
         take = _Take(functools.partial(self._listener.ended, number), line, is_marked)
-        take.future = accumulator._submit_take_if(num_required, take.offer)
+        take.future = submit_take_if(accumulator, num_required, take.offer)
         self._takes[number] = take
         _open.add(take)
         take.future.add_done_callback(lambda _: self._done(number, take))

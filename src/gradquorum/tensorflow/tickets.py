@@ -211,7 +211,7 @@ class TicketStore(AbstractSessionObserver):
         def on_cut(is_marked: bool) -> None:
             store = reference()
             if store is not None:
-                with store._lock:
+                with store._lock:  # noqa: SLF001  # it is `self`, held weakly
                     cut(store, gate, number, is_marked)
 
         return lifeline(on_cut).line

@@ -14,11 +14,11 @@ from numpy.typing import NDArray
 from gradquorum.api.accumulators import ConditionalAccumulatorBase, SparseConditionalAccumulator
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.groups import AccumulatorGroup
-from gradquorum.api.workers import offer
+from gradquorum.api.internal import member_of, offer, spec_of, take_as
 from gradquorum.core.dtypes import is_bfloat16
 from gradquorum.core.engine import coo_memory, coo_tensors
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.core.inputs.arguments import check_flag, check_timeout
+from gradquorum.core.inputs.arguments import check_flag
 from gradquorum.core.inputs.arrays import MAX_INT64
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.rounds.records import Merged
@@ -61,7 +61,7 @@ def apply_grad(accumulator: Any, parameter_or_grad: Any, **options: Any) -> Appl
         >>> gqt.apply_grad(acc, embedding.weight, local_step=None)
         ApplyReceipt(ACCEPTED, step=0, num_accumulated=1)
     """
-    member = getattr(accumulator, "_member", None)
+    member = member_of(accumulator)
     has_grad = type(parameter_or_grad) is _Parameter and parameter_or_grad.requires_grad
     grad = parameter_or_grad.grad if has_grad else parameter_or_grad
     if (
@@ -164,18 +164,14 @@ def take_grad(
     """
     if type(accumulator) is SparseConditionalAccumulator and device is None:
         # What the general way below would do, with fewer calls.
-        number = accumulator._check_take(num_required, exact)
-        seconds = None if timeout is None else check_timeout(timeout)
-        return accumulator._target.take(number, seconds, exact, partial(_only_tensor, accumulator._member))
+        return take_as(accumulator, num_required, timeout, exact, partial(_only_tensor, member_of(accumulator)))
     if not isinstance(accumulator, AbstractAccumulator):
         raise InvalidArgumentError(f"accumulator: expected an accumulator or a group, got {type(accumulator).__name__}")
     if device is not None:
         device = _check_device(device)
-    number, seconds = accumulator._check_take(num_required, exact), check_timeout(timeout)
-    specs = accumulator._spec.members
+    specs = spec_of(accumulator).members
 
     def build(merged: Merged) -> Any:
-        # An error that is raised here leaves the round as it is: it is not delivered yet.
         if "" in specs:
             return _as_any_tensor("", specs[""], merged.members[0], device)
         return {
@@ -183,7 +179,7 @@ def take_grad(
             for i, (name, spec) in enumerate(specs.items())
         }
 
-    return accumulator._target.take(number, seconds, exact, build)
+    return take_as(accumulator, num_required, timeout, exact, build)
 
 
 def _check_device(device: Any) -> Any:
@@ -201,10 +197,10 @@ def _check_device(device: Any) -> Any:
     return checked
 
 
-def _only_tensor(spec: SparseSpec, merged: Merged) -> Any:
+def _only_tensor(spec: Any, merged: Merged) -> Any:
     """Return what a reducer returned for the only member, a sparse one."""
     indices, values, _ = member = merged.members[0]
-    size: Any = spec.shape
+    size = spec.shape
     tensors = coo_tensors(_Tensor, indices, values)
     if tensors is not None and len(size) == values.ndim and None not in size:
         try:

@@ -9,6 +9,7 @@ from typing import Any, Literal
 import torch
 
 from gradquorum.api.groups import AccumulatorGroup
+from gradquorum.api.internal import target_of
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 from gradquorum.core.inputs.arguments import check_count
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
@@ -112,8 +113,9 @@ class MicroBatchAccumulator:
             if size:
                 members[_sparse(i)] = SparseSpec(dtype, size, reduction_type)
         self._group = AccumulatorGroup(members, name="micro_batches", target="local", on_nonfinite=on_nonfinite)
-        assert isinstance(self._group._target, LocalTarget)
-        self._target = self._group._target
+        target = target_of(self._group)
+        assert isinstance(target, LocalTarget)
+        self._target = target
         self._target.low_memory(GROWTH)
         self._is_mean = reduction_type == "MEAN"
         self._layouts: dict[int, str] = {}

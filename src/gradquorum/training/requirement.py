@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar
 
 from gradquorum.api.base import AbstractAccumulator
+from gradquorum.api.internal import spec_of, take_with_step
 from gradquorum.core.errors import DeadlineExceededError, InvalidArgumentError, UnavailableError
 from gradquorum.core.inputs.arrays import as_integer
 
@@ -26,7 +26,7 @@ class Requirement(NamedTuple):
     spare: int
     num_workers: int
 
-    def take(self, group: AbstractAccumulator[Any], take: Callable[[int, float], R], seconds: float) -> R:
+    def take(self, group: AbstractAccumulator[R], seconds: float) -> tuple[R, int]:
         """Take by the rule as it stands now, or wait for at most so many seconds.
 
         Raises:
@@ -35,14 +35,14 @@ class Requirement(NamedTuple):
         """
         if self.fixed is not None:
             try:
-                return take(self.fixed, seconds)
+                return take_with_step(group, self.fixed, seconds)
             except UnavailableError as error:
                 raise self._out_of_reach(error, group) from None
         while True:
             number = self.num_workers
             while group.num_workers < self.num_workers:  # some have not joined, or have left: which, the round knows
                 try:
-                    return take(number, 0.0)  # that is all that can come
+                    return take_with_step(group, number, 0.0)  # that is all that can come
                 except DeadlineExceededError:
                     break  # so many can come
                 except UnavailableError as error:
@@ -50,7 +50,7 @@ class Requirement(NamedTuple):
                     if number < 1:
                         raise self._out_of_reach(error, group) from None
             try:
-                return take(max(number - self.spare, 1), seconds)
+                return take_with_step(group, max(number - self.spare, 1), seconds)
             except UnavailableError as error:
                 if error.live is None:
                     raise
@@ -114,7 +114,7 @@ def check_requirement(num_required: Any, num_workers: int, max_per_worker: int) 
 
 def check_membership(group: AbstractAccumulator[Any], num_workers: int, max_per_worker: int) -> None:
     """Refuse a group whose round would not know who is still to come, or would count otherwise."""
-    options = group._spec.options
+    options = spec_of(group).options
     if (options.expected_workers, options.max_per_worker) != (num_workers, max_per_worker):
         raise InvalidArgumentError(
             f"group: expected one made with expected_workers={num_workers}, max_per_worker={max_per_worker}, got "

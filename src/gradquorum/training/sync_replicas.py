@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from typing import Any, Self
 
 from gradquorum.api.base import AbstractAccumulator
+from gradquorum.api.internal import target_of
 from gradquorum.core.errors import (
     CancelledError,
     ClosedError,
@@ -148,12 +149,12 @@ class SyncReplicas:
         """
         if self._update is not None:
             self._heard, self._heard_step = self._last_sequences(), group.global_step
-            if group._target.num_workers_found:
+            if num_found := target_of(group).num_workers_found:
                 _logger.warning(
                     "%d workers were here before this chief's group was opened. If they are those of a chief that was "
                     "killed, they train on its parameters: end its round by attach(shared_name, "
                     "target).close(for_all=True), and begin anew",
-                    group._target.num_workers_found,
+                    num_found,
                 )
 
     # Workers
@@ -278,7 +279,7 @@ class SyncReplicas:
             try:
                 with _until_closed():
                     left = deadline.left(_LOOK_SECONDS)
-                    self._taken = self._requirement.take(self._group, self._group._take_with_step, left)
+                    self._taken = self._requirement.take(self._group, left)
                 return
             except DeadlineExceededError as error:
                 if deadline.passed:
@@ -310,7 +311,7 @@ class SyncReplicas:
         with _until_closed():
             now = self._last_sequences()
             before = self._heard if error.step == self._heard_step else now  # the step may have been set
-            here = [self._group._target.control(NumAccepted(worker)) for worker in range(self._num_workers)]
+            here = [target_of(self._group).control(NumAccepted(worker)) for worker in range(self._num_workers)]
         missing = tuple(w for w in range(self._num_workers) if not here[w] and now[w] <= before[w])
         names = ", ".join(map(str, missing)) or "nobody"
         return DeadlineExceededError(

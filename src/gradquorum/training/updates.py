@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.groups import AccumulatorGroup
+from gradquorum.api.internal import spec_of
 from gradquorum.core.dtypes import as_dtype
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
@@ -228,7 +229,7 @@ def _members_of(group: AbstractAccumulator[Any], params: Any) -> dict[str, Any]:
     elif not isinstance(params, Mapping):
         raise InvalidArgumentError(f"params: expected a mapping of members to parameters, got {type(params).__name__}")
     found = {}
-    for name, spec in group._spec.members.items():
+    for name, spec in spec_of(group).members.items():
         if name not in params:
             raise InvalidArgumentError(
                 f"params: expected a parameter named {name!r}, a member of the group; got {sorted(map(str, params))}"

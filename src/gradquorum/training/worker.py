@@ -10,7 +10,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from gradquorum.api.base import AbstractAccumulator
-from gradquorum.api.workers import offer
+from gradquorum.api.internal import offer, spec_of, target_of
 from gradquorum.core.errors import CancelledError, ClosedError, DeadlineExceededError
 from gradquorum.core.host.control import NumAccepted
 from gradquorum.core.inputs.arguments import check_timeout
@@ -121,7 +121,7 @@ class ReplicaWorker:
 
     def _is_wanted(self) -> bool:
         group = self._group
-        if group._target.control(NumAccepted(self.name)) >= self._max_per_worker:
+        if target_of(group).control(NumAccepted(self.name)) >= self._max_per_worker:
             return False
         step = group.global_step  # in this order: that of the round looked at, or a later one's
         return group.published_step >= step
@@ -181,7 +181,7 @@ class ReplicaWorker:
             self._num_applied += 1
             return step + 1 if self._num_applied >= self._max_per_worker else None
         if status is ApplyStatus.REFUSED:  # by the open round, or too late for it and by what is deferred
-            return step if receipt.lag > self._group._spec.policy.max_lag else step + 1
+            return step if receipt.lag > spec_of(self._group).policy.max_lag else step + 1
         return None
 
     @contextlib.contextmanager

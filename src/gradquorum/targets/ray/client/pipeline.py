@@ -154,10 +154,3 @@ class SubmittingTarget:
 
 def _unknown() -> UnavailableError:
     return UnavailableError("a call was lost; whether the gradient counted is not known", outcome_known=False)
-
-
-def submitting(accumulator: Any, target: SubmittingTarget) -> Any:
-    """Return an accumulator that applies without waiting; all else is the same."""
-    twin = object.__new__(type(accumulator))  # a copy would be another handle: it attaches to the round
-    twin.__dict__.update(accumulator.__dict__, _target=target)
-    return twin

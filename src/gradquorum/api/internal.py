@@ -1,0 +1,105 @@
+"""Internal interface of accumulators, groups and workers, for the layers above this one.
+
+Adapters and training call these functions instead of using private members, so the public classes need no extra
+attributes.
+"""
+
+from __future__ import annotations
+
+import concurrent.futures
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar
+
+from gradquorum.api.base import AbstractAccumulator
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.inputs.arguments import check_timeout
+from gradquorum.core.inputs.specs import DenseSpec, RoundSpec, SparseSpec
+from gradquorum.core.rounds.records import Merged
+from gradquorum.core.values.receipts import ApplyReceipt
+from gradquorum.targets.interface import AbstractTarget
+
+R = TypeVar("R")
+T = TypeVar("T")
+
+
+def spec_of(accumulator: AbstractAccumulator[Any]) -> RoundSpec:
+    """Return the spec of the round. The only member of an accumulator has the name ""."""
+    return accumulator._spec
+
+
+def member_of(accumulator: object) -> SparseSpec | DenseSpec | None:
+    """Return the spec of the only member of an accumulator, or of its worker; None for any other object."""
+    return getattr(accumulator, "_member", None)
+
+
+def target_of(accumulator: AbstractAccumulator[Any]) -> AbstractTarget:
+    """Return the target that hosts the round."""
+    return accumulator._target
+
+
+def with_target(accumulator: AbstractAccumulator[Any], target: object) -> Any:
+    """Return a view of an accumulator whose calls go to another target, without opening another handle."""
+    view = object.__new__(type(accumulator))  # `copy` would attach to the round again
+    view.__dict__.update(accumulator.__dict__, _target=target)
+    return view
+
+
+def offer(accumulator: Any, gradient: Any, options: Mapping[str, Any]) -> ApplyReceipt:
+    """Offer a gradient, given as one object, to an accumulator, a group, or a worker of one or of a `SyncReplicas`.
+
+    Each of these classes names its method for that in `_offered_by`.
+
+    Raises:
+        InvalidArgumentError: it is none of these, or as for its own method. Nothing has changed.
+    """
+    method = getattr(accumulator, "_offered_by", None)
+    if method is None:
+        raise InvalidArgumentError(
+            f"accumulator: expected an accumulator, a group or a worker of one, got {type(accumulator).__name__}"
+        )
+    if method != "apply" and isinstance(gradient, Mapping):
+        raise InvalidArgumentError(
+            f"accumulator: expected a group, or a worker of one, for a mapping, got {type(accumulator).__name__}; "
+            "give the gradient itself"
+        )
+    receipt: ApplyReceipt = getattr(accumulator, method)(gradient, **options)
+    return receipt
+
+
+def check_take(accumulator: AbstractAccumulator[Any], num_required: Any, exact: bool) -> int:
+    """Validate the arguments of a take, and return `num_required` as an int."""
+    return accumulator._check_take(num_required, exact)
+
+
+def build_result(accumulator: AbstractAccumulator[R], merged: Merged) -> R:
+    """Convert a merged round to the result of the accumulator's own take."""
+    return accumulator._build(merged)
+
+
+def take_as(
+    accumulator: AbstractAccumulator[Any], num_required: Any, timeout: Any, exact: bool, build: Callable[[Merged], T]
+) -> T:
+    """Take a round and convert it with `build`. If `build` raises, the round is kept for the next take."""
+    number = accumulator._check_take(num_required, exact)
+    return accumulator._target.take(number, None if timeout is None else check_timeout(timeout), exact, build)
+
+
+def take_with_step(accumulator: AbstractAccumulator[R], num_required: int, timeout: float | None) -> tuple[R, int]:
+    """Take a round, and return it with its step."""
+    return accumulator._take_with_step(num_required, timeout)
+
+
+def submit_take_if(
+    accumulator: AbstractAccumulator[R], num_required: Any, accept: Callable[[R], None]
+) -> concurrent.futures.Future[R]:
+    """Queue a take that delivers its round only once `accept` has returned. If that raises, the round is kept.
+
+    `accept` may block if the target gives each queued take a thread of its own, as a server's does.
+    """
+
+    def build(merged: Merged) -> R:
+        result = accumulator._build(merged)
+        accept(result)
+        return result
+
+    return accumulator._target.submit_take(accumulator._check_take(num_required, False), None, False, build)
