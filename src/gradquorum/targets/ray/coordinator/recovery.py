@@ -18,11 +18,9 @@ from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import monotonic
 from gradquorum.targets.ray.cluster import was_restarted
-from gradquorum.targets.ray.coordinator.checkpoints import Disk
+from gradquorum.targets.ray.coordinator.checkpoints import Disk, Saving
 from gradquorum.targets.ray.coordinator.committed import Ground
-from gradquorum.targets.ray.coordinator.compaction import RemoteCompactor
-from gradquorum.targets.ray.coordinator.reducers import RemoteReducer, Shards
-from gradquorum.targets.ray.coordinator.saving import Saving
+from gradquorum.targets.ray.coordinator.reducers import RemoteCompactor, RemoteReducer, Shards
 from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.protocol.messages import Key, Void
 
