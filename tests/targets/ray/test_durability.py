@@ -11,7 +11,7 @@ import pytest
 import gradquorum as gq
 from gradquorum.core.rounds import waiters
 from gradquorum.ray import Pipeline, Target
-from gradquorum.targets.ray.cluster import find_coordinator
+from gradquorum.targets.ray.client.session import find_coordinator
 from tests.support import TIMEOUT, Call, assert_rows, look_into, num_blocked, wait_for_waiters, wait_until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]

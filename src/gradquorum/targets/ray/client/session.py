@@ -23,7 +23,7 @@ from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.system.threads import Daemon, KeyLocks
 from gradquorum.targets.ray.client.in_flight import Losses
-from gradquorum.targets.ray.cluster import connection, find_coordinator, make_coordinator, the_ray
+from gradquorum.targets.ray.cluster import ACTOR_OPTIONS, actor_name, connection, the_ray
 from gradquorum.targets.ray.protocol.messages import Failure, Opened, Resumed, Void
 
 _BACK_SECONDS = 60.0
@@ -70,6 +70,22 @@ def client_for(shared_name: str, spec: RoundSpec | None, target: Any, create: bo
             if monotonic() > deadline:
                 raise UnavailableError(str(gone)) from gone.__cause__
             time.sleep(_RETRY_SECONDS)
+
+
+def find_coordinator(shared_name: str) -> Any:
+    """Return the coordinator of that name in this namespace, None if there is none."""
+    try:
+        return the_ray().get_actor(**actor_name(shared_name))
+    except ValueError:
+        return None
+
+
+def make_coordinator(shared_name: str, spec: RoundSpec, target: Any) -> Any:
+    """Return the coordinator of that name, creating it if necessary. It creates its own shards."""
+    from gradquorum.targets.ray.coordinator.actor import Coordinator  # most processes only attach
+
+    actor_class = the_ray().remote(Coordinator).options(**actor_name(shared_name), **ACTOR_OPTIONS)
+    return actor_class.remote(shared_name, spec, target)
 
 
 def timeouts(timeout: float | None) -> Iterator[float | None]:

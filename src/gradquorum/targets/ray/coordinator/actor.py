@@ -15,7 +15,7 @@ from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import monotonic
 from gradquorum.targets.futures import reclaim_abandoned
-from gradquorum.targets.ray.cluster import make_shards
+from gradquorum.targets.ray.cluster import ACTOR_OPTIONS, actor_name, the_ray
 from gradquorum.targets.ray.coordinator.apply import Offers
 from gradquorum.targets.ray.coordinator.checkpoints import Disk
 from gradquorum.targets.ray.coordinator.control import Answers
@@ -24,6 +24,7 @@ from gradquorum.targets.ray.coordinator.recovery import Incarnations
 from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.coordinator.take import TakeQueue
 from gradquorum.targets.ray.protocol.messages import Failure, Opened, Resumed, Void
+from gradquorum.targets.ray.shard import Shard
 
 C = TypeVar("C", bound=Callable[..., Coroutine[Any, Any, Any]])
 
@@ -35,8 +36,23 @@ _END_SECONDS = 0.2
 """How long an ended coordinator stays to give its last answers."""
 _MAX_WAITS = 4096
 """Calls that may wait at the same time, each in a thread that costs nothing while it waits."""
+_NAMED_OPTIONS = ("num_cpus", "num_gpus", "memory", "accelerator_type", "scheduling_strategy")
+"""The keys of `Target.resources` that are arguments of `ray.remote`; all others are custom resources."""
 
 _logger = logging.getLogger("gradquorum")
+
+
+def make_shards(shared_name: str, spec: RoundSpec, target: Any) -> tuple[Any, ...]:
+    """Return the shards of a round, creating them if necessary: a restarted coordinator finds its old ones."""
+    named = {name: value for name, value in target.resources.items() if name in _NAMED_OPTIONS}
+    custom = {name: value for name, value in target.resources.items() if name not in _NAMED_OPTIONS}
+    named.setdefault("scheduling_strategy", "SPREAD")  # so that not all die with one node
+    options = {**ACTOR_OPTIONS, **named, "resources": custom}
+    shard_class = the_ray().remote(Shard)
+    return tuple(
+        shard_class.options(**actor_name(f"{shared_name}:shard:{i}"), **options).remote(spec, i, target.num_shards)
+        for i in range(target.num_shards)
+    )
 
 
 def _answered(method: C) -> C:
