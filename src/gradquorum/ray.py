@@ -5,7 +5,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Mapping
 from concurrent.futures import Future
-from typing import Any, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar, cast
 
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.internal import check_take, target_of, with_target
@@ -15,6 +15,9 @@ from gradquorum.core.inputs.arrays import as_integer
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.ray.options import Target
+
+if TYPE_CHECKING:
+    from gradquorum.targets.ray.client.target import RayTarget
 
 __all__ = ["Pipeline", "ShardedGradient", "Target", "take_shards", "watch"]
 
@@ -45,10 +48,8 @@ class Pipeline:
         if not 1 <= number <= 64:
             raise InvalidArgumentError(f"max_in_flight: expected 1 to 64, got {number}")
         target = _on_ray(accumulator)
-        from gradquorum.targets.ray.client.pipeline import SubmittingTarget
-
         self._handle = target  # it closes when nobody refers to it
-        self._target = SubmittingTarget(target._sender, target._client, number)
+        self._target = target.new_pipeline(number)
         self._accumulator = with_target(accumulator, self._target)
         weakref.finalize(self, self._target.end).atexit = False
 
@@ -64,7 +65,7 @@ class Pipeline:
             ResourceExhaustedError: there is no memory for a copy of it. Nothing has changed.
             ClosedError: the pipeline or its accumulator is closed.
         """
-        self._handle._check_open()
+        self._handle.check_open()
         accumulator = self._accumulator
         apply = accumulator.apply if hasattr(accumulator, "apply") else accumulator.apply_grad
         receipt: Future[ApplyReceipt] = apply(*gradient, **options)
@@ -106,7 +107,7 @@ def take_shards(
     """
     target = _on_ray(accumulator)
     number = check_take(accumulator, num_required, exact=False)
-    parts, detached = target._taker.take_shards(number, check_timeout(timeout))
+    parts, detached = target.take_shards(number, check_timeout(timeout))
     return ShardedGradient(parts, detached.num_gradients, detached.step, detached.workers)
 
 
@@ -133,10 +134,10 @@ def watch(accumulator: AbstractAccumulator[Any], calls: Mapping[W, Any]) -> None
         if not isinstance(call, ObjectRef):
             raise InvalidArgumentError(f"calls[{worker!r}]: expected a ray.ObjectRef, got {call!r}")
     for worker, call in checked:
-        target._ask("watch_worker", worker, [call])
+        target.watch(worker, call)
 
 
-def _on_ray(accumulator: AbstractAccumulator[Any]) -> Any:
+def _on_ray(accumulator: AbstractAccumulator[Any]) -> RayTarget:
     """Return the target of an accumulator on Ray."""
     from gradquorum.targets.ray.client.target import RayTarget
     from gradquorum.targets.ray.client.unpickling import PendingTarget
@@ -144,4 +145,4 @@ def _on_ray(accumulator: AbstractAccumulator[Any]) -> Any:
     target = target_of(accumulator)
     if not isinstance(target, (RayTarget, PendingTarget)):
         raise InvalidArgumentError(f"accumulator: expected one on Ray, got {accumulator!r}")
-    return target
+    return cast("RayTarget", target)

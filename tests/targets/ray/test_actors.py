@@ -279,7 +279,7 @@ def test_call_whose_answer_is_lost_is_made_again_if_that_does_no_harm(monkeypatc
             raise RuntimeError("the coordinator has died")
         return 7
 
-    client.coordinator = SimpleNamespace(ask=SimpleNamespace(remote=lambda *arguments: arguments[3]))
+    client.coordinator = SimpleNamespace(**{what: SimpleNamespace(remote=lambda *_: what)})
     client.token, client.incarnation, client.reason = TOKEN, 1, "it was restarted"
     client.check, client.get, client.resume = lambda: None, get, lambda seen, error: None
     target = object.__new__(RayTarget)

@@ -117,7 +117,7 @@ class Cluster:
             asyncio.run_coroutine_threadsafe(self.life.ready(), self.loop).result(TIMEOUT)
             client.incarnation = self.life.incarnation
 
-        methods = ("take", "enqueue", "await_take", "withdraw", "deliver", "give_back", "ask")
+        methods = ("take", "enqueue", "await_take", "withdraw", "deliver", "give_back", "control")
         client = SimpleNamespace(
             coordinator=SimpleNamespace(**{method: make(method) for method in methods}),
             shards=(self.shard,),
@@ -148,8 +148,8 @@ class Cluster:
             if type(answer_of(answer)) is not Void:
                 return answer
 
-    async def ask(self, *arguments):
-        return await self.call_with_retry("ask", self.number, *arguments)
+    async def ask(self, method, *arguments):
+        return await self.call_with_retry(method, self.number, *arguments)
 
     async def control(self, operation):
         return await self.ask("control", operation)

@@ -1,6 +1,7 @@
 """Whoever dies: what was accepted is in one take, or named in one error and then in one take, and nobody hangs."""
 
 import os
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -305,7 +306,7 @@ def test_take_ends_when_the_workers_left_cannot_satisfy_it(ray_cluster, make):
 def test_actor_that_fails_in_itself_is_an_error_and_no_wait_without_end(make):
     acc = make()
     with pytest.raises(gq.GradQuorumError, match="AttributeError"):
-        acc._target._ask("what_there_is_not")
+        acc._target.control(SimpleNamespace(is_idempotent=True))  # which has no `run`
 
 
 def test_worker_that_has_left_with_its_task_stays_away_when_a_shard_dies(ray_cluster, make, actors):

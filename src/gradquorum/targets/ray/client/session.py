@@ -227,14 +227,13 @@ class Client:
         if not self._is_connected:
             raise UnavailableError("the connection to Ray that this handle was made over has ended; make a new handle")
 
-    def ask(self, number: int, what: str, *arguments: Any, once: bool = False) -> Any:
-        """Make a call about a handle, again if a round was void meanwhile, and return the answer."""
-        ask = self.coordinator.ask.remote
-        return self.call_with_retry(lambda seen: ask(self.token, seen, number, what, *arguments), once=once)
+    def ask(self, method: Any, number: int, *arguments: Any, once: bool = False) -> Any:
+        """Call a method of the coordinator on a handle, retrying after a rollback, and return the answer."""
+        return self.call_with_retry(lambda seen: method.remote(self.token, seen, number, *arguments), once=once)
 
     def control(self, number: int, operation: Operation[Any]) -> Any:
         """Run a control operation on a handle, and return the coordinator's answer."""
-        return self.ask(number, "control", operation, once=not operation.is_idempotent)
+        return self.ask(self.coordinator.control, number, operation, once=not operation.is_idempotent)
 
     def call_with_retry(
         self, call: Callable[[int], Any], on_void: Callable[[], None] | None = None, *, once: bool = False

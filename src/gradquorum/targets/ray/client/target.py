@@ -22,11 +22,12 @@ from gradquorum.core.rounds.records import ApplyOptions, Merged
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.interface import AbstractTarget
 from gradquorum.targets.ray.client.apply import Sender
+from gradquorum.targets.ray.client.pipeline import SubmittingTarget
 from gradquorum.targets.ray.client.session import Client, client_for, drop, timeouts
 from gradquorum.targets.ray.client.take import Taker
 from gradquorum.targets.ray.client.unpickling import attach_unpickled
 from gradquorum.targets.ray.options import Target
-from gradquorum.targets.ray.protocol.messages import Opened
+from gradquorum.targets.ray.protocol.messages import Detached, Opened
 from gradquorum.targets.ray.protocol.sharding import own
 
 T = TypeVar("T")
@@ -88,7 +89,8 @@ class RayTarget(AbstractTarget):
         self._taker = Taker(client, number, spec)
         weakref.finalize(self, drop, client, number).atexit = False
 
-    def _check_open(self) -> None:
+    def check_open(self) -> None:
+        """Raise if the handle or its round is closed, or the connection to Ray has ended."""
         if self._closed:
             raise ClosedError("this handle has been closed; make a new accumulator or group to go on")
         self._client.check()
@@ -100,7 +102,7 @@ class RayTarget(AbstractTarget):
             for gradient in gradients:
                 if gradient.late_error is not None:  # as everywhere, what is wrong in itself is said first
                     raise InvalidArgumentError(gradient.late_error)
-        self._check_open()
+        self.check_open()
         return self._sender.apply(gradients, options)
 
     def apply_plain(self, indices: Any, values: Any, options: ApplyOptions) -> ApplyReceipt | None:
@@ -110,28 +112,36 @@ class RayTarget(AbstractTarget):
         gradient = plain_sparse(member, indices, values)
         return None if gradient is None else self.apply((gradient,), options)
 
+    def new_pipeline(self, max_in_flight: int) -> SubmittingTarget:
+        """Return a stand-in for this target whose `apply` returns a future."""
+        return SubmittingTarget(self._sender, self._client, max_in_flight)
+
     # Takes
 
     def take(self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]) -> T:
-        self._check_open()
+        self.check_open()
         return self._taker.take(num_required, timeout, exact, build)
 
     async def take_async(
         self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]
     ) -> T:
-        self._check_open()
+        self.check_open()
         return await self._taker.take_async(num_required, timeout, exact, build)
 
     def submit_take(
         self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]
     ) -> concurrent.futures.Future[T]:
-        self._check_open()
+        self.check_open()
         return self._taker.submit_take(num_required, timeout, exact, build)
+
+    def take_shards(self, num_required: int, timeout: float | None) -> tuple[list[Any], Detached]:
+        """Take a round, and leave each shard's result on its node."""
+        return self._taker.take_shards(num_required, timeout)
 
     # Everything else
 
     def control(self, operation: Operation[T]) -> T:
-        self._check_open()
+        self.check_open()
         if isinstance(operation, NumUndelivered):
             self._taker.reclaim()
         answer: Any = self._client.control(self._number, operation)
@@ -147,31 +157,35 @@ class RayTarget(AbstractTarget):
                 answer = answer.sequence
         return cast(T, answer)
 
-    def _ask(self, what: str, *arguments: Any, once: bool = False) -> Any:
-        self._check_open()
-        return self._client.ask(self._number, what, *arguments, once=once)
+    def _ask(self, method: Any, *arguments: Any, once: bool = False) -> Any:
+        self.check_open()
+        return self._client.ask(method, self._number, *arguments, once=once)
 
     def _report(self, worker: int | str | None = None) -> None:
         """Raise if something is lost of a worker, or with None of those that this thread has offered for."""
         self._client.losses.report(self._client.reason, worker)
 
     def wait_published(self, step: int, timeout: float | None) -> int:
-        self._check_open()
+        self.check_open()
         self._report()
         client, left = self._client, timeouts(timeout)
 
         def call(seen: int) -> Any:
-            return client.coordinator.ask.remote(client.token, seen, self._number, "wait_published", step, next(left))
+            return client.coordinator.wait_published.remote(client.token, seen, self._number, step, next(left))
 
         # With reports of losses: else the step might never come, as it waits for what is lost.
         published: int = client.call_with_retry(call, on_void=self._report)
         return published
 
     def join(self, worker: int | str) -> bool:
-        is_elsewhere: bool = self._ask("join_worker", worker)
+        is_elsewhere: bool = self._ask(self._client.coordinator.join_worker, worker)
         self._client.join(worker)
         self._report(worker)
         return is_elsewhere
+
+    def watch(self, worker: int | str, call: Any) -> None:
+        """Count a worker as live until a Ray call ends."""
+        self._ask(self._client.coordinator.watch_worker, worker, [call])  # in a list, or Ray would wait for it
 
     def leave(self, worker: int | str) -> None:
         with contextlib.suppress(UnavailableError, ClosedError):  # then it has left already
@@ -179,12 +193,12 @@ class RayTarget(AbstractTarget):
 
     def state(self) -> dict[str, NDArray[Any]]:
         self._taker.reclaim()
-        state: dict[str, NDArray[Any]] = self._ask("state")
+        state: dict[str, NDArray[Any]] = self._ask(self._client.coordinator.state)
         return {name: own(array, np.dtype(array.dtype.str)) for name, array in state.items()}
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         self._taker.reclaim()
-        self._ask("load_state", state, once=True)
+        self._ask(self._client.coordinator.load_state, state, once=True)
 
     def close(self, for_all: bool) -> int:
         from ray.exceptions import RayError

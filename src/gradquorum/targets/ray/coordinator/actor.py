@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
 from gradquorum.core.errors import ClosedError, GradQuorumError
+from gradquorum.core.host.control import Operation
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.waiters import Handle
@@ -321,8 +322,33 @@ class Coordinator:
         return None
 
     @_answered
-    async def ask(self, token: bytes, incarnation: int, number: int, what: str, *arguments: Any) -> Any:
+    async def control(self, token: bytes, incarnation: int, number: int, operation: Operation[Any]) -> Any:
         found = self._get(token, incarnation, number)
-        if found is None:
-            return self.life.void()
-        return await getattr(self._answers, what)(*found, *arguments)
+        return self.life.void() if found is None else await self._answers.run(found[1], operation)
+
+    @_answered
+    async def wait_published(
+        self, token: bytes, incarnation: int, number: int, step: int, timeout: float | None
+    ) -> Any:
+        found = self._get(token, incarnation, number)
+        return self.life.void() if found is None else await self._answers.wait_published(found[1], step, timeout)
+
+    @_answered
+    async def join_worker(self, token: bytes, incarnation: int, number: int, worker: Worker) -> Any:
+        found = self._get(token, incarnation, number)
+        return self.life.void() if found is None else await self._answers.join_worker(*found, worker)
+
+    @_answered
+    async def watch_worker(self, token: bytes, incarnation: int, number: int, worker: Worker, call: list[Any]) -> Any:
+        found = self._get(token, incarnation, number)
+        return self.life.void() if found is None else await self._answers.watch_worker(found[1], worker, call)
+
+    @_answered
+    async def state(self, token: bytes, incarnation: int, number: int) -> Any:
+        found = self._get(token, incarnation, number)
+        return self.life.void() if found is None else await self._answers.state(found[1])
+
+    @_answered
+    async def load_state(self, token: bytes, incarnation: int, number: int, state: Mapping[str, Any]) -> Any:
+        found = self._get(token, incarnation, number)
+        return self.life.void() if found is None else await self._answers.load_state(found[1], state)

@@ -23,7 +23,7 @@ class Answers:
         self._life = life
         self._leases = leases
 
-    async def control(self, session: Session, handle: Handle, operation: Operation[Any]) -> Any:
+    async def run(self, handle: Handle, operation: Operation[Any]) -> Any:
         """Run a control operation. Two of them also concern the rollback point."""
         if isinstance(operation, LastSequence):
             return await self._standing(handle, operation.worker)
@@ -36,7 +36,7 @@ class Answers:
             result = operation.run(round_, handle)
         return result if not operation.mutates or await self._life.record() else self._life.void()
 
-    async def wait_published(self, session: Session, handle: Handle, step: int, timeout: float | None) -> Any:
+    async def wait_published(self, handle: Handle, step: int, timeout: float | None) -> Any:
         publication = self._life.host.round.publication
         if timeout == 0 or publication.step >= step:
             return publication.wait(handle, step, Deadline(0.0))
@@ -46,7 +46,7 @@ class Answers:
         self._life.host.round.join(handle, worker)
         return self._leases.join(session, worker)
 
-    async def watch_worker(self, session: Session, handle: Handle, worker: Worker, call: list[Any]) -> None:
+    async def watch_worker(self, handle: Handle, worker: Worker, call: list[Any]) -> None:
         self._life.host.round.join(handle, worker)
         self._leases.watch(worker, call[0])
 
@@ -61,10 +61,10 @@ class Answers:
         saving = self._life.saving
         return standing if saving is None or await saving.settle() else self._life.void()
 
-    async def state(self, session: Session, handle: Handle) -> Any:
+    async def state(self, handle: Handle) -> Any:
         return await self._life.in_thread(self._life.host.state, handle)
 
-    async def load_state(self, session: Session, handle: Handle, state: Mapping[str, Any]) -> Void | None:
+    async def load_state(self, handle: Handle, state: Mapping[str, Any]) -> Void | None:
         incarnation = self._life.incarnation
         await self._life.in_thread(self._life.host.load_state, handle, state)
         if incarnation != self._life.incarnation:
