@@ -173,14 +173,14 @@ def look_into(actor, look):
 def num_waiting(acc):
     """Number of takes that wait in the queue of the accumulator (a look behind the public names)."""
     if is_on_ray(acc):
-        return look_into(acc._target._client.coordinator, lambda self: len(self.life.host.round._queue))
+        return look_into(acc._target._client.coordinator, lambda self: len(self.recovery.host.round._queue))
     return len(round_of(acc)._queue)
 
 
 def num_blocked(acc):
     """Number of applies that wait for memory (a look behind the public names)."""
     if is_on_ray(acc):
-        return look_into(acc._target._client.coordinator, lambda self: len(self.life.host.round.budget._line))
+        return look_into(acc._target._client.coordinator, lambda self: len(self.recovery.host.round.budget._line))
     return len(round_of(acc).budget._line)
 
 
@@ -321,8 +321,8 @@ def reducer_class(engine, kind="sparse"):
 @contextlib.contextmanager
 def _failing_joins(error, left):
     """Do the same to takes from Ray: they merge elsewhere, and only what that comes to is put together here."""
-    taking = sys.modules.get("gradquorum.targets.ray.client.take")
-    if taking is None:
+    take = sys.modules.get("gradquorum.targets.ray.client.take")
+    if take is None:
         yield
         return
 
@@ -336,8 +336,8 @@ def _failing_joins(error, left):
         return fail
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(taking, "join", failing(taking.join))
-        patch.setattr(taking, "own", failing(taking.own))
+        patch.setattr(take, "join_results", failing(take.join_results))
+        patch.setattr(take, "owned_copy", failing(take.owned_copy))
         yield
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Mapping
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar
 
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.internal import check_take, target_of, with_target
@@ -145,4 +145,4 @@ def _on_ray(accumulator: AbstractAccumulator[Any]) -> RayTarget:
     target = target_of(accumulator)
     if not isinstance(target, (RayTarget, PendingTarget)):
         raise InvalidArgumentError(f"accumulator: expected one on Ray, got {accumulator!r}")
-    return cast("RayTarget", target)
+    return target

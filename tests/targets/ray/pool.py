@@ -7,8 +7,8 @@ import asyncio
 import contextlib
 
 from gradquorum.targets.ray import cluster
-from gradquorum.targets.ray.client import session as client
-from gradquorum.targets.ray.coordinator import actor as coordinator
+from gradquorum.targets.ray.client import session
+from gradquorum.targets.ray.coordinator import actor
 from gradquorum.targets.ray.coordinator.actor import Coordinator
 from gradquorum.targets.ray.shard import Shard
 
@@ -28,12 +28,12 @@ class PooledCoordinator(Coordinator):
     async def adopt(self, shards, shared_name, spec, target):
         adopted = [shard.adopt.remote(spec, i, len(shards)) for i, shard in enumerate(shards)]
         await asyncio.gather(*[answer(call) for call in adopted])
-        coordinator.make_shards = lambda *_: shards
+        actor.make_shards = lambda *_: shards
         Coordinator.__init__(self, shared_name, spec, target)
         self._free = False
 
     async def _kill(self):
-        self.life.stop()
+        self.recovery.stop()
         self._free = True
 
     async def free(self):
@@ -58,31 +58,33 @@ class Pool:
         return self._classes[kind].options(num_cpus=0, max_concurrency=cluster._MAX_CONCURRENCY).remote()
 
     def find(self, shared_name):
-        actor = self._by_name.get(shared_name)
-        if actor is not None and self._ray.get(actor.free.remote()):
+        coordinator = self._by_name.get(shared_name)
+        if coordinator is not None and self._ray.get(coordinator.free.remote()):
             del self._by_name[shared_name]
             return None
-        return actor
+        return coordinator
 
     def make(self, shared_name, spec, target, num_shards=None):
         for name in list(self._by_name):
             self.find(name)
         taken = self._by_name.values()
-        actor = next((actor for actor in self._shards if actor not in taken), None) or self._actor(PooledCoordinator)
-        shards = self._shards.setdefault(actor, [])
+        coordinator = next(
+            (coordinator for coordinator in self._shards if coordinator not in taken), None
+        ) or self._actor(PooledCoordinator)
+        shards = self._shards.setdefault(coordinator, [])
         num_shards = num_shards or target.num_shards
         shards += [self._actor(PooledShard) for _ in range(num_shards - len(shards))]
-        self._ray.get(actor.adopt.remote(shards[:num_shards], shared_name, spec, target))
-        self._by_name[shared_name] = actor
-        return actor
+        self._ray.get(coordinator.adopt.remote(shards[:num_shards], shared_name, spec, target))
+        self._by_name[shared_name] = coordinator
+        return coordinator
 
     @contextlib.contextmanager
     def used(self, num_shards=None):
         """Make rounds on actors of the pool, on so many shards, or on as many as a target asks for."""
-        before = client.find_coordinator, client.make_coordinator
-        client.find_coordinator = self.find
-        client.make_coordinator = lambda *arguments: self.make(*arguments, num_shards)
+        before = session.find_coordinator, session.make_coordinator
+        session.find_coordinator = self.find
+        session.make_coordinator = lambda *arguments: self.make(*arguments, num_shards)
         try:
             yield
         finally:
-            client.find_coordinator, client.make_coordinator = before
+            session.find_coordinator, session.make_coordinator = before

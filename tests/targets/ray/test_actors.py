@@ -14,18 +14,25 @@ from gradquorum.core.host import control
 from gradquorum.core.inputs.specs import Options, RoundSpec
 from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
-from gradquorum.targets.ray.client import apply as sending
-from gradquorum.targets.ray.client import session as ray_client
-from gradquorum.targets.ray.client.in_flight import Losses
+from gradquorum.targets.ray.client import apply, session
+from gradquorum.targets.ray.client.in_flight import InFlight
 from gradquorum.targets.ray.client.pipeline import SubmittingTarget
 from gradquorum.targets.ray.client.session import Client
 from gradquorum.targets.ray.client.take import Taker
 from gradquorum.targets.ray.client.target import RayTarget
-from gradquorum.targets.ray.coordinator.committed import Ground
+from gradquorum.targets.ray.coordinator.committed import CommittedState
 from gradquorum.targets.ray.coordinator.reducers import RemoteReducer, Shards, compacted
 from gradquorum.targets.ray.coordinator.take import TakeQueue
 from gradquorum.targets.ray.protocol.codec import pack_judged, pack_rows
-from gradquorum.targets.ray.protocol.messages import Judged, OfferedContent, Part, Prepared, Recorded, Resumed, Void
+from gradquorum.targets.ray.protocol.messages import (
+    Judged,
+    OfferedContent,
+    Part,
+    Prepared,
+    Resumed,
+    RollbackPoint,
+    Void,
+)
 from gradquorum.targets.ray.shard import Shard
 from tests.support import TIMEOUT, Call, cut_off
 
@@ -34,7 +41,7 @@ TOKEN = b"me"
 
 
 def recorded(incarnation):
-    return Recorded(incarnation, 0, 0, 0, {}, {}, (), {})
+    return RollbackPoint(incarnation, 0, 0, 0, {}, {}, (), {})
 
 
 def put(shard, incarnation, number, *ids):
@@ -50,7 +57,7 @@ def test_shard_that_is_told_late_to_begin_an_older_incarnation_keeps_what_it_hol
         assert await put(shard, 7, 0, 1) is None
         await shard.begin(recorded(6))
         assert len(shard._held) == 1
-        assert (await shard.recall()).incarnation == 7
+        assert (await shard.rollback_point()).incarnation == 7
         assert await put(shard, 7, 1, 2) is None
         await shard.begin(recorded(8))
         assert len(shard._held) == 0
@@ -102,11 +109,11 @@ def test_log_is_compacted_on_all_shards_or_on_none(monkeypatch, growth, asked):
     monkeypatch.setattr(Shards, "answers", lambda self, calls: wait(calls))  # the real one asks Ray who has died
     there = Shards(actors, 1, (500,), wait)
     wait([shard.begin(recorded(1)) for shard in shards])
-    reducer, blocks, leases = RemoteReducer(SPEC, 0, there), [], []
+    reducer, blocks, pins = RemoteReducer(SPEC, 0, there), [], []
     for number in range(2):
         low, high = range(100), range(500 + 100 * number, 600 + 100 * number)
         wait([put(shards[0], 1, number, *low), put(shards[1], 1, number, *high)])
-        leases.append(there.offered((TOKEN, number), (0, 1)))
+        pins.append(there.offered((TOKEN, number), (0, 1)))
         content = OfferedContent((TOKEN, number), (0, 1), 200 * 16, True, (1,), ())
         blocks.append(reducer.block(content))
     num_bytes = sum(block.num_bytes for block in blocks)
@@ -127,19 +134,19 @@ def test_log_is_compacted_on_all_shards_or_on_none(monkeypatch, growth, asked):
 
 def lost(worker, *sequences):
     """Return losses of a worker that nobody has heard of yet."""
-    losses = Losses()
+    in_flight = InFlight()
     for sequence in sequences:
         receipt = ApplyReceipt(ApplyStatus.ACCEPTED, 0, 0, 1)
-        losses.note(ApplyOptions(0, worker, sequence), Judged(receipt, 0, 0, None), 7, 1)
-    losses.void(1, Resumed(2, "it died", {}, None, is_durable=False))
-    return losses
+        in_flight.note(ApplyOptions(0, worker, sequence), Judged(receipt, 0, 0, None), 7, 1)
+    in_flight.void(1, Resumed(2, "it died", {}, None, is_durable=False))
+    return in_flight
 
 
 class Sender:
     """Stands in for the sender of a pipeline: notes what is offered, and how."""
 
-    def __init__(self, losses):
-        self.losses = losses
+    def __init__(self, in_flight):
+        self.in_flight = in_flight
         self.offered = []
 
     def prepare(self, gradients, options, *, keep):
@@ -153,15 +160,15 @@ class Sender:
         raise RuntimeError("no coordinator")
 
     def call_with_retry(self, prepared, thread):
-        self.losses.report("it died", prepared.options.worker)
+        self.in_flight.report("it died", prepared.options.worker)
         self.offered.append(prepared.options.sequence)
         return ApplyReceipt(ApplyStatus.ACCEPTED, 0, 0, 1)
 
 
 def test_pipeline_offers_nothing_newer_before_its_worker_has_heard_what_is_lost():
-    losses = lost("a", 3, 4)
-    sender = Sender(losses)
-    client = SimpleNamespace(incarnation=2, losses=losses, join=lambda worker: None)
+    in_flight = lost("a", 3, 4)
+    sender = Sender(in_flight)
+    client = SimpleNamespace(incarnation=2, in_flight=in_flight, join=lambda worker: None)
     pipeline = SubmittingTarget(sender, client, 4)
     first = pipeline.apply((), ApplyOptions(0, "a", 5))
     with pytest.raises(gq.UnavailableError) as caught:
@@ -174,8 +181,8 @@ def test_pipeline_offers_nothing_newer_before_its_worker_has_heard_what_is_lost(
 
 
 def test_ctrl_c_at_any_moment_of_a_submit_leaves_the_pipeline_usable():
-    client = SimpleNamespace(incarnation=2, losses=Losses(), join=lambda worker: None)
-    pipeline = SubmittingTarget(Sender(client.losses), client, 1)
+    client = SimpleNamespace(incarnation=2, in_flight=InFlight(), join=lambda worker: None)
+    pipeline = SubmittingTarget(Sender(client.in_flight), client, 1)
     entry = 0
     while cut_off(lambda: pipeline.apply((), ApplyOptions(0)), entry):
         assert Call(pipeline.apply, (), ApplyOptions(0)).result().result(TIMEOUT)
@@ -193,9 +200,9 @@ def test_delivery_is_answered_again_only_when_the_first_one_is_recorded(is_recor
             await may_record.wait()
             return is_recorded
 
-        ground = Ground(None)
-        ground.settle([], 0, (TOKEN, 1), is_final=True)  # where a first call is, which waits for the shards
-        queue = TakeQueue(SimpleNamespace(ground=ground, record=record, void=lambda: "void"), {})
+        committed = CommittedState(None)
+        committed.commit([], 0, (TOKEN, 1), is_final=True)  # where a first call is, which waits for the shards
+        queue = TakeQueue(SimpleNamespace(committed=committed, record=record, void=lambda: "void"), {})
         again = asyncio.ensure_future(queue.deliver(TOKEN, 1, True))
         _, pending = await asyncio.wait([again], timeout=0)
         assert pending
@@ -242,12 +249,12 @@ def test_gradient_without_a_name_is_offered_again_if_its_rows_had_not_arrived(mo
             raise answer
         return answer
 
-    sender = object.__new__(sending.Sender)
+    sender = object.__new__(apply.Sender)
     sender._number = 0
     sender._client = SimpleNamespace(
         shards=[SimpleNamespace(put=SimpleNamespace(remote=lambda *_: next(puts)))],
         coordinator=SimpleNamespace(offer=SimpleNamespace(remote=lambda *_: next(offers))),
-        wait=wait, token=TOKEN, incarnation=1, reason="it died", losses=Losses(), check=lambda: None,
+        wait=wait, token=TOKEN, incarnation=1, reason="it died", in_flight=InFlight(), check=lambda: None,
         resume=lambda seen, error: None, new_number=lambda: 1,
     )  # fmt: skip
     prepared = Prepared(0, (), ApplyOptions(None), {0: {}})
@@ -296,11 +303,11 @@ def test_call_whose_answer_is_lost_is_made_again_if_that_does_no_harm(monkeypatc
 
 @pytest.mark.parametrize("found", [None, SimpleNamespace(_actor_id=2)], ids=["free", "in use again"])
 def test_round_whose_coordinator_has_ended_is_closed_whoever_has_its_name(monkeypatch, found):
-    monkeypatch.setattr(ray_client, "find_coordinator", lambda name: found)
+    monkeypatch.setattr(session, "find_coordinator", lambda name: found)
     client = object.__new__(Client)
     client.shared_name, client.coordinator = "emb", SimpleNamespace(_actor_id=1)
     with pytest.raises(gq.ClosedError):
-        client._look(RuntimeError("the actor is dead"), math.inf)
+        client._check_restarting(RuntimeError("the actor is dead"), math.inf)
     assert client.over
 
 
@@ -323,6 +330,6 @@ def test_thread_that_closes_dropped_handles_goes_on_when_a_coordinator_answers_b
         def release(error=error):
             raise error
 
-        ray_client._dropping.put(SimpleNamespace(usable=True, release=release))
+        session._dropping.put(SimpleNamespace(usable=True, release=release))
     with pytest.raises(EndOfTest):
-        ray_client._release()
+        session._release()

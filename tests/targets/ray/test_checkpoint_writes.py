@@ -15,12 +15,9 @@ from gradquorum.core.host import control
 from gradquorum.core.inputs.specs import Options, RoundSpec
 from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.values.receipts import ApplyStatus
-from gradquorum.targets.ray.client import take as taking
 from gradquorum.targets.ray.client.take import Taker
 from gradquorum.targets.ray.client.target import RayTarget
-from gradquorum.targets.ray.coordinator import actor as coordinator
-from gradquorum.targets.ray.coordinator import checkpoints as disk
-from gradquorum.targets.ray.coordinator import recovery as incarnations
+from gradquorum.targets.ray.coordinator import actor, checkpoints, recovery
 from gradquorum.targets.ray.coordinator.actor import Coordinator
 from gradquorum.targets.ray.options import Target
 from gradquorum.targets.ray.protocol.codec import pack_offers, pack_rows, unpack_judged
@@ -75,21 +72,21 @@ class Cluster:
     def __init__(self, monkeypatch, folder, **options):
         self.spec = RoundSpec("sparse", {"": gq.SparseSpec("float64", (100, 1), "SUM")}, Options(**options))
         self.shard = Actor(self.spec, 0, 1)
-        monkeypatch.setattr(coordinator, "make_shards", lambda *_: (self.shard,))
-        monkeypatch.setattr(incarnations, "was_restarted", lambda: False)
+        monkeypatch.setattr(actor, "make_shards", lambda *_: (self.shard,))
+        monkeypatch.setattr(recovery, "was_restarted", lambda: False)
         errors = SimpleNamespace(RayActorError=ActorError, RayError=ActorError, GetTimeoutError=CutOff)
         monkeypatch.setitem(sys.modules, "ray", SimpleNamespace(exceptions=errors))
         monkeypatch.setitem(sys.modules, "ray.exceptions", errors)
         self.actor = Coordinator("emb", self.spec, Target(1, durability="checkpoint", folder=folder))
-        self.life = self.actor.life
+        self.recovery = self.actor.recovery
         self.loop, self._numbers = asyncio.get_running_loop(), iter(range(1000))
-        self._write, self._to_do = disk.write_checkpoint, None
-        monkeypatch.setattr(disk, "write_checkpoint", self._written)
+        self._write, self._to_do = checkpoints.write_checkpoint, None
+        monkeypatch.setattr(checkpoints, "write_checkpoint", self._written)
 
     async def open(self):
-        stay = [asyncio.Event().wait()]
+        keepalive = [asyncio.Event().wait()]
         self.number = next(self._numbers)
-        assert (await self.actor.open(TOKEN, stay, self.number, self.spec)).engine_name
+        assert (await self.actor.open(TOKEN, keepalive, self.number, self.spec)).engine_name
 
     def during_next_write(self, do, *, is_written):
         """Do something while the file is written the next time: when it has been replaced, or before that."""
@@ -114,15 +111,15 @@ class Cluster:
             return answer_of(asyncio.run_coroutine_threadsafe(call, self.loop).result(TIMEOUT))
 
         def resume(seen, error=None):
-            asyncio.run_coroutine_threadsafe(self.life.ready(), self.loop).result(TIMEOUT)
-            client.incarnation = self.life.incarnation
+            asyncio.run_coroutine_threadsafe(self.recovery.ready(), self.loop).result(TIMEOUT)
+            client.incarnation = self.recovery.incarnation
 
         methods = ("take", "enqueue", "await_take", "withdraw", "deliver", "give_back", "control")
         client = SimpleNamespace(
             coordinator=SimpleNamespace(**{method: make(method) for method in methods}),
             shards=(self.shard,),
             token=TOKEN,
-            incarnation=self.life.incarnation,
+            incarnation=self.recovery.incarnation,
             is_durable=True,
             usable=True,
             check=lambda: None,
@@ -135,16 +132,16 @@ class Cluster:
 
     async def strike(self):
         """Kill the shard, and return when the coordinator has heard of that."""
-        before = self.life.reason
+        before = self.recovery.reason
         self.shard.kill()
-        while self.life.reason == before:
+        while self.recovery.reason == before:
             await asyncio.sleep(0.001)
 
     async def call_with_retry(self, method, *arguments):
         """Make a call until it is answered in the incarnation in which it was made, as a client does."""
         while True:
-            await self.life.ready()
-            answer = await getattr(self.actor, method)(TOKEN, self.life.incarnation, *arguments)
+            await self.recovery.ready()
+            answer = await getattr(self.actor, method)(TOKEN, self.recovery.incarnation, *arguments)
             if type(answer_of(answer)) is not Void:
                 return answer
 
@@ -158,10 +155,12 @@ class Cluster:
         """Offer gradients of ones by their ids, in one call, and return the answers."""
         prepared = []
         for ids in gradients:
-            told = (PartMetadata((0,), 16 * len(ids), True, None, (1,)),)
+            metadata = (PartMetadata((0,), 16 * len(ids), True, None, (1,)),)
             part = Part(len(ids), (1,), (np.array(ids), np.ones(len(ids))))
-            prepared.append(Prepared(next(self._numbers), told, ApplyOptions(None, worker, sequence), {0: {0: part}}))
-        seen, rows = self.life.incarnation, [(one.number, one.parts[0]) for one in prepared]
+            prepared.append(
+                Prepared(next(self._numbers), metadata, ApplyOptions(None, worker, sequence), {0: {0: part}})
+            )
+        seen, rows = self.recovery.incarnation, [(one.number, one.parts[0]) for one in prepared]
         held = await self.shard.put.remote(seen, TOKEN, *pack_rows(rows))
         answer = await self.actor.offer(TOKEN, seen, self.number, pack_offers(prepared), held)
         answer_of(answer)
@@ -170,7 +169,7 @@ class Cluster:
     async def apply(self, *ids, **name):
         """Offer a gradient until it is judged, and return its receipt."""
         while True:
-            await self.life.ready()
+            await self.recovery.ready()
             (answer,) = await self.offer([ids], **name)
             if type(answer) is not Void:
                 return answer.receipt
@@ -210,22 +209,22 @@ def test_gradient_counts_once_if_a_shard_dies_while_it_is_saved(run, is_written,
 def test_gradients_that_travel_together_count_once_if_a_shard_dies_while_one_waits_for_room(run, is_written):
     async def test(cluster):
         assert await cluster.apply(0, 1)
-        number = cluster.life.incarnation
+        number = cluster.recovery.incarnation
 
         async def fill():
             return await cluster.offer([[2], range(5)])
 
         offering = asyncio.ensure_future(fill())
-        while not cluster.life.host.round.budget._line:
+        while not cluster.recovery.host.round.budget._line:
             await asyncio.sleep(0.001)
         if is_written:
-            assert await cluster.life.save()
+            assert await cluster.recovery.save()
         await cluster.strike()
         first, second = await offering
         assert (type(first) is Void) is not is_written
         assert type(second) is Void
-        await cluster.life.ready()
-        assert cluster.life.incarnation > number
+        await cluster.recovery.ready()
+        assert cluster.recovery.incarnation > number
         assert await cluster.control(control.NumAccumulated()) == 1 + is_written
 
     run(test, max_bytes=100, on_full="block")
@@ -269,7 +268,7 @@ def test_round_that_is_delivered_while_others_are_saved_is_not_lost_if_a_shard_d
             while await cluster.control(control.NumAccumulated()) < 2:
                 await asyncio.sleep(0.001)
             calls.append(asyncio.ensure_future(cluster.actor.deliver(TOKEN, take, True)))
-            while not cluster.life.ground.was_delivered((TOKEN, take)):
+            while not cluster.recovery.committed.was_delivered((TOKEN, take)):
                 await asyncio.sleep(0.001)
             cluster.during_next_write(cluster.strike, is_written=True)
 
@@ -288,7 +287,9 @@ class CutOff(BaseException):
 
 @pytest.mark.parametrize("meanwhile", ["nothing happens", "a shard dies", "another take begins"])
 def test_round_whose_take_is_cut_off_after_its_delivery_comes_again(run, monkeypatch, meanwhile):
-    monkeypatch.setattr(taking, "threading", SimpleNamespace(current_thread=int, main_thread=int))  # as in the main one
+    monkeypatch.setattr(
+        "gradquorum.targets.ray.client.take.threading", SimpleNamespace(current_thread=int, main_thread=int)
+    )  # as in the main one
 
     async def test(cluster):
         await cluster.apply(1)
@@ -335,7 +336,7 @@ def test_round_that_only_this_process_has_counts_as_discarded_if_it_is_closed(ru
         target._taker._deliver = cut_off
         with pytest.raises(CutOff):
             await asyncio.to_thread(target._taker.take, 1, 5.0, False, lambda merged: merged)
-        await cluster.life.ready()
+        await cluster.recovery.ready()
         await asyncio.to_thread(target._taker.reclaim)  # as the next call does
         assert target._taker.num_kept == 1
         assert (target.close(for_all=False), target._taker.num_kept) == (1, 0)
@@ -349,7 +350,9 @@ def test_take_that_was_given_up_before_it_came_is_not_asked_for_again(run):
     async def test(cluster):
         take = next(cluster._numbers)
         await cluster.actor.give_back(TOKEN, take)
-        assert await cluster.actor.take(TOKEN, cluster.life.incarnation, cluster.number, take, 1, None, False) is None
+        assert (
+            await cluster.actor.take(TOKEN, cluster.recovery.incarnation, cluster.number, take, 1, None, False) is None
+        )
 
     run(test)
 
@@ -429,7 +432,7 @@ def test_state_is_asked_for_again_if_it_hears_of_a_shards_death_before_the_coord
     async def test(cluster):
         await cluster.apply(1)
         before = await cluster.ask("state")
-        cluster.life.stop()  # its watch is late
+        cluster.recovery.stop()  # its watch is late
         cluster.shard.kill()
         assert (await cluster.ask("state")).keys() == before.keys()
 

@@ -9,7 +9,7 @@ import gradquorum as gq
 from gradquorum.core.rounds.dedup import NO_MARKS, Marks
 from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
-from gradquorum.targets.ray.protocol import codec as wire
+from gradquorum.targets.ray.protocol import codec
 from gradquorum.targets.ray.protocol.messages import (
     Entry,
     Failure,
@@ -27,8 +27,8 @@ LAST = 2**63 - 1
 @pytest.mark.parametrize("worker", [0, -5, 10**30, "7", "", "\udc80 \N{SNOWMAN}"], ids=ascii)
 def test_offer_keeps_its_worker_and_terms(worker):
     options = ApplyOptions(-LAST - 1, worker, LAST, 1e-320, True, 0.25)
-    told = PartMetadata((0, 2), 96, False, None, (4, 0)), PartMetadata((), 0, True, "\udcff: too wide", None)
-    (offer,) = wire.unpack_offers(b"me", wire.pack_offers([Prepared(3, told, options, {0: {}, 2: {}})]))
+    metadata = PartMetadata((0, 2), 96, False, None, (4, 0)), PartMetadata((), 0, True, "\udcff: too wide", None)
+    (offer,) = codec.unpack_offers(b"me", codec.pack_offers([Prepared(3, metadata, options, {0: {}, 2: {}})]))
     assert (offer.key, offer.shards, astuple(offer.options)) == ((b"me", 3), (0, 2), astuple(options))
     assert offer.parts[0].content == OfferedContent((b"me", 3), (0, 2), 96, False, (4, 0), ((worker, LAST),))
     assert [(part.late_error, part.row_shape) for part in offer.parts] == [(None, (4, 0)), ("\udcff: too wide", None)]
@@ -37,7 +37,7 @@ def test_offer_keeps_its_worker_and_terms(worker):
 @pytest.mark.parametrize("options", [ApplyOptions(None), ApplyOptions(0, "without a sequence")])
 def test_offer_without_a_sequence_names_nothing_to_send_again(options):
     prepared = Prepared(0, (PartMetadata((0,), 8, True, None, ()),), options, {0: {}})
-    (offer,) = wire.unpack_offers(b"me", wire.pack_offers([prepared]))
+    (offer,) = codec.unpack_offers(b"me", codec.pack_offers([prepared]))
     assert (astuple(offer.options), offer.parts[0].content.offered) == (astuple(options), ())
 
 
@@ -45,21 +45,21 @@ def test_offer_without_a_sequence_names_nothing_to_send_again(options):
 @pytest.mark.parametrize("marks", [None, NO_MARKS, Marks(LAST, bytes(range(65)))], ids=["none", "empty", "full"])
 def test_receipt_keeps_its_numbers(status, marks):
     receipts = ApplyReceipt(status, LAST, 2**64 - 1, 0), ApplyReceipt(ApplyStatus.DUPLICATE, 0, 0, 5, status)
-    packed = wire.pack_judged([Judged(receipt, 7, 6, marks) for receipt in receipts])
+    packed = codec.pack_judged([Judged(receipt, 7, 6, marks) for receipt in receipts])
     assert type(packed) is bytes
-    got = [(astuple(receipt), *rest) for receipt, *rest in wire.unpack_judged(packed)]
+    got = [(astuple(receipt), *rest) for receipt, *rest in codec.unpack_judged(packed)]
     assert got == [(astuple(receipt), 7, 6, marks) for receipt in receipts]
 
 
 @pytest.mark.parametrize("other", [Failure(gq.DeadlineExceededError("full", have=1, need=2)), Void("it died")])
 def test_answers_among_which_one_is_no_receipt_are_left_to_ray(other):
     answers = [Judged(ApplyReceipt(ApplyStatus.ACCEPTED, 0, 0, 1), 0, 0, None), other]
-    assert wire.unpack_judged(wire.pack_judged(list(answers))) == answers
+    assert codec.unpack_judged(codec.pack_judged(list(answers))) == answers
 
 
 def test_plans_keep_keys_weights_and_shapes():
     entries = Entry((b"", 0), math.inf, None), Entry((b"\xff" * 16, LAST), 0.1, (1, 3))
     plans = [Plan(0, entries, (2, 3), 2), Plan(1, (), (), 0)]
-    got = wire.unpack_plans(wire.pack_plans(plans))
+    got = codec.unpack_plans(codec.pack_plans(plans))
     assert got == plans
     assert got[0].entries[1].key == (b"\xff" * 16, LAST)

@@ -7,7 +7,7 @@ import pytest
 import gradquorum as gq
 from gradquorum.core.inputs.specs import Options, RoundSpec
 from gradquorum.ray import Target
-from gradquorum.targets.ray.coordinator import actor as coordinator
+from gradquorum.targets.ray.coordinator import actor
 from gradquorum.targets.ray.coordinator.actor import Coordinator
 from tests.support import TIMEOUT
 
@@ -22,7 +22,7 @@ class Deserted(Coordinator):
 
     def __init__(self):
         super().__init__("round", SPEC, Target())
-        self.life._beginning = asyncio.get_running_loop().create_future()
+        self.recovery._beginning = asyncio.get_running_loop().create_future()
         self.killed = asyncio.Event()
 
     async def _kill(self):
@@ -31,15 +31,15 @@ class Deserted(Coordinator):
 
 @pytest.fixture(autouse=True)
 def _soon(monkeypatch):
-    monkeypatch.setattr(coordinator, "make_shards", lambda *_: ())
-    monkeypatch.setattr(coordinator, "_BACK_SECONDS", 0.01)
-    monkeypatch.setattr(coordinator, "_GRACE_SECONDS", 0.01)
+    monkeypatch.setattr(actor, "make_shards", lambda *_: ())
+    monkeypatch.setattr(actor, "_RESTART_SECONDS", 0.01)
+    monkeypatch.setattr(actor, "_GRACE_SECONDS", 0.01)
 
 
 def test_close_for_all_ends_a_round_whose_shard_does_not_come_back():
     async def run():
         there = Deserted()
-        there.life._has_begun = True
+        there.recovery._has_begun = True
         await there.close(TOKEN, 0, True)
         await asyncio.wait_for(there.killed.wait(), TIMEOUT)
 
@@ -50,10 +50,10 @@ def test_round_whose_shards_never_came_ends_with_the_process_that_asked_for_it()
     from ray.exceptions import RayError
 
     async def run():
-        there, stay = Deserted(), asyncio.get_running_loop().create_future()
-        opening = asyncio.ensure_future(there.open(TOKEN, [stay], 0, SPEC))
+        there, keepalive = Deserted(), asyncio.get_running_loop().create_future()
+        opening = asyncio.ensure_future(there.open(TOKEN, [keepalive], 0, SPEC))
         await asyncio.sleep(0)
-        stay.set_exception(RayError("its owner has died"))
+        keepalive.set_exception(RayError("its owner has died"))
         await asyncio.wait_for(there.killed.wait(), TIMEOUT)
         opening.cancel()
 

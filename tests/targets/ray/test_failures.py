@@ -8,7 +8,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.ray import watch
-from gradquorum.targets.ray.coordinator.committed import Ground
+from gradquorum.targets.ray.coordinator.committed import CommittedState
 from gradquorum.targets.ray.protocol.codec import pack_rows
 from gradquorum.targets.ray.protocol.messages import Part
 from tests.support import Call, assert_rows, look_into, wait_for_waiters, wait_until
@@ -262,7 +262,7 @@ def test_shard_that_knows_nothing_of_the_incarnation_makes_the_round_void(ray_cl
     acc = make()
     assert offer(acc, 1, 0)
     client = acc._target._client
-    later = Ground(None).record()[0]._replace(incarnation=client.incarnation + 1)
+    later = CommittedState(None).record()[0]._replace(incarnation=client.incarnation + 1)
     ray_cluster.get(client.shards[0].begin.remote(later))  # as if it had been restarted unseen
     if who == "taker":
         hear(acc.take_grad, 1)

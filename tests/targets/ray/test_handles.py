@@ -8,7 +8,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.ray import Pipeline, Target
-from gradquorum.targets.ray.client import session as client
+from gradquorum.targets.ray.client import session
 from tests.support import TIMEOUT, Call, assert_rows, assert_same_bits, look_into, wait_for_waiters, wait_until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
@@ -61,7 +61,7 @@ def test_dropped_handles_are_closed_although_ray_was_shut_down_during_an_earlier
     make()
     first, second = Dropped(error), Dropped()
     for dropped in (first, second):
-        client.drop(dropped, 0)
+        session.drop(dropped, 0)
     assert first.closed.wait(TIMEOUT)
     assert second.closed.wait(TIMEOUT)
 
@@ -72,7 +72,7 @@ def test_name_is_free_for_another_spec_as_soon_as_its_last_handle_was_dropped(na
     acc.apply_grad([1], [[1.0]])
     gate = threading.Event()
     busy = Dropped(gate=gate)
-    client.drop(busy, 0)
+    session.drop(busy, 0)
     assert busy.closed.wait(TIMEOUT)  # who closes dropped handles is busy now
     del acc
     with gq.SparseConditionalAccumulator("float64", (100, 1), name, target="ray") as again:
@@ -93,11 +93,11 @@ def test_round_that_cannot_be_reached_is_unavailable(make, name, monkeypatch):
     make()
 
     def fail(self, spec):
-        raise client._GoneError("no answer")
+        raise session._GoneError("no answer")
 
     with monkeypatch.context() as patch:
-        patch.setattr(client, "_BACK_SECONDS", 0.0)
-        patch.setattr(client.Client, "open", fail)
+        patch.setattr(session, "_RESTART_SECONDS", 0.0)
+        patch.setattr(session.Client, "open", fail)
         with pytest.raises(gq.UnavailableError, match="no answer") as caught:
             gq.attach(name, "ray")
     assert caught.type is gq.UnavailableError
@@ -232,7 +232,7 @@ def test_processes_forget_rounds_that_are_over(ray_cluster):
     for _ in range(2):
         acc = gq.SparseConditionalAccumulator("float32", target="ray")
         acc.close()
-    before = client._clients[acc._target.shared_name]
+    before = session._clients[acc._target.shared_name]
     wait_until(lambda: not before.usable, "the end of the round")
     gq.SparseConditionalAccumulator("float32", target="ray").close()
-    assert before not in client._clients.values()
+    assert before not in session._clients.values()

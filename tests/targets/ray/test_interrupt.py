@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from gradquorum.targets.ray.client import apply as sending
+from gradquorum.targets.ray.client import apply
 from gradquorum.targets.ray.client.session import Client
 from tests.support import TIMEOUT, Call, look_into, num_blocked, wait_until
 
@@ -50,7 +50,7 @@ def test_ctrl_c_before_a_gradient_is_offered_leaves_nothing_on_the_shards(make, 
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(sending, "pack_offers", interrupt)
+        patch.setattr(apply, "pack_offers", interrupt)
         with pytest.raises(KeyboardInterrupt):
             acc.apply_grad(*ROW)
     wait_for_held(acc, 0)

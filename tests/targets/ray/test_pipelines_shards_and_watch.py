@@ -11,7 +11,7 @@ import pytest
 import gradquorum as gq
 import gradquorum.ray as gqr
 from gradquorum.targets.ray.client.take import Taker
-from gradquorum.targets.ray.coordinator import actor as coordinator
+from gradquorum.targets.ray.coordinator import actor
 from tests.support import TIMEOUT, Call, assert_rows, look_into, num_blocked, wait_for_waiters, wait_until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
@@ -209,7 +209,7 @@ def test_round_that_was_decided_before_the_last_close_arrives_all_the_same(make,
 
     def close_and_deliver(self, take):
         discarded.append(acc.close())
-        time.sleep(5 * coordinator._END_SECONDS)  # nobody else waits: the actors may go, but for us
+        time.sleep(5 * actor._END_SECONDS)  # nobody else waits: the actors may go, but for us
         return deliver(self, take)
 
     monkeypatch.setattr(Taker, "_deliver", close_and_deliver)

@@ -15,14 +15,14 @@ from gradquorum.core.engine.partition import parts_of
 from gradquorum.core.rounds.dedup import NO_MARKS
 from gradquorum.core.rounds.records import ApplyOptions, Contribution
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
-from gradquorum.targets.ray.client.in_flight import Losses
+from gradquorum.targets.ray.client.in_flight import InFlight
 from gradquorum.targets.ray.client.pipeline import SubmittingTarget
-from gradquorum.targets.ray.coordinator import checkpoints as disk
-from gradquorum.targets.ray.coordinator.committed import Ground
-from gradquorum.targets.ray.coordinator.recovery import Incarnations
+from gradquorum.targets.ray.coordinator import checkpoints
+from gradquorum.targets.ray.coordinator.committed import CommittedState
+from gradquorum.targets.ray.coordinator.recovery import Recovery
 from gradquorum.targets.ray.protocol.codec import pack_rows, unpack_rows
-from gradquorum.targets.ray.protocol.messages import Judged, Part, Resumed, Standing
-from gradquorum.targets.ray.protocol.sharding import join
+from gradquorum.targets.ray.protocol.messages import Judged, Part, Resumed, WorkerProgress
+from gradquorum.targets.ray.protocol.sharding import join_results
 from tests.support import TIMEOUT
 
 
@@ -34,7 +34,7 @@ def test_join_of_a_split_gives_the_same_rows_in_arrays_of_its_own(bounds):
     owners = parts_of(ids, 3, bounds)
     counts = ids % 7
     results = [(ids[owners == part], values[owners == part], counts[owners == part]) for part in range(3)]
-    joined = join(results, values.dtype)
+    joined = join_results(results, values.dtype)
     for got, expected in zip(joined, (ids, values, counts), strict=True):
         np.testing.assert_array_equal(got, expected)
         assert got.flags.writeable and not any(np.shares_memory(got, array) for part in results for array in part)
@@ -73,22 +73,22 @@ def test_rows_arrive_as_they_were_packed():
     assert got[b"me", 9][1].values.shape == (0, 4)
 
 
-def judged(status=ApplyStatus.ACCEPTED, marks=None, serial=0, settled=0):
-    return Judged(ApplyReceipt(status, 0, 0, 1), serial, settled, marks)
+def judged(status=ApplyStatus.ACCEPTED, marks=None, serial=0, watermark=0):
+    return Judged(ApplyReceipt(status, 0, 0, 1), serial, watermark, marks)
 
 
-def resumed(settled=None, **marks):
-    return Resumed(2, "it died", marks, settled, is_durable=False)
+def resumed(watermark=None, **marks):
+    return Resumed(2, "it died", marks, watermark, is_durable=False)
 
 
-def note(losses, worker, sequence, answer, incarnation=1, thread=7):
-    losses.note(ApplyOptions(0, worker, sequence), answer, thread, incarnation)
+def note(in_flight, worker, sequence, answer, incarnation=1, thread=7):
+    in_flight.note(ApplyOptions(0, worker, sequence), answer, thread, incarnation)
 
 
-def lost(losses, worker):
+def lost(in_flight, worker):
     """Return what is reported of a worker, nothing if nothing is."""
     try:
-        losses.report("it died", worker)
+        in_flight.report("it died", worker)
     except gq.UnavailableError as error:
         return [sequence for _, sequence in error.resend]
     return []
@@ -102,88 +102,88 @@ def marks_of(*sequences):
 
 
 def test_losses_are_what_was_accepted_and_not_delivered_each_named_once():
-    losses = Losses()
+    in_flight = InFlight()
     for sequence in range(3):
-        note(losses, "a", sequence, judged(marks=marks_of(0)))
-    note(losses, "a", 3, judged(ApplyStatus.STALE, marks_of(0)))
-    note(losses, "b", 5, judged())
-    losses.report("nothing", "a")
-    losses.void(1, resumed(a=marks_of(0, 2)))
-    assert losses.owes("a") and not losses.owes("c")
-    assert lost(losses, "a") == [1]
-    assert lost(losses, "a") == []
-    losses.report("it died", None)  # this is no thread that has offered anything
-    assert lost(losses, "b") == [5]
+        note(in_flight, "a", sequence, judged(marks=marks_of(0)))
+    note(in_flight, "a", 3, judged(ApplyStatus.STALE, marks_of(0)))
+    note(in_flight, "b", 5, judged())
+    in_flight.report("nothing", "a")
+    in_flight.void(1, resumed(a=marks_of(0, 2)))
+    assert in_flight.has_unreported("a") and not in_flight.has_unreported("c")
+    assert lost(in_flight, "a") == [1]
+    assert lost(in_flight, "a") == []
+    in_flight.report("it died", None)  # this is no thread that has offered anything
+    assert lost(in_flight, "b") == [5]
 
 
 def test_losses_without_a_sequence_are_counted_until_their_round_was_delivered():
-    losses = Losses()
-    for serial, settled in ((0, 0), (0, 0), (1, 1), (2, 1)):
-        losses.note(ApplyOptions(0), judged(serial=serial, settled=settled), 7, 1)
-    losses.void(1, resumed(settled=2))
+    in_flight = InFlight()
+    for serial, watermark in ((0, 0), (0, 0), (1, 1), (2, 1)):
+        in_flight.note(ApplyOptions(0), judged(serial=serial, watermark=watermark), 7, 1)
+    in_flight.void(1, resumed(watermark=2))
     with pytest.raises(gq.UnavailableError) as caught:
-        losses.report("it died", None)
+        in_flight.report("it died", None)
     assert (caught.value.num_lost, caught.value.resend) == (1, ())
 
 
 def test_receipt_that_comes_after_the_end_of_its_incarnation_is_lost_unless_delivered():
-    losses = Losses()
-    losses.void(1, resumed(settled=3, a=marks_of(0)))
+    in_flight = InFlight()
+    in_flight.void(1, resumed(watermark=3, a=marks_of(0)))
     for sequence in (0, 1):
-        note(losses, "a", sequence, judged())
-    losses.note(ApplyOptions(0), judged(serial=2), 7, 1)
-    losses.note(ApplyOptions(0), judged(serial=3), 7, 1)
-    note(losses, "a", 2, judged(), incarnation=2)
+        note(in_flight, "a", sequence, judged())
+    in_flight.note(ApplyOptions(0), judged(serial=2), 7, 1)
+    in_flight.note(ApplyOptions(0), judged(serial=3), 7, 1)
+    note(in_flight, "a", 2, judged(), incarnation=2)
     with pytest.raises(gq.UnavailableError) as caught:
-        losses.report("it died", "a")
+        in_flight.report("it died", "a")
     assert (caught.value.num_lost, caught.value.resend) == (1, (("a", 1),))
-    losses.void(2, resumed())
-    assert lost(losses, "a") == [2]
+    in_flight.void(2, resumed())
+    assert lost(in_flight, "a") == [2]
 
 
 def test_what_lies_below_the_window_of_the_marks_is_lost_unless_its_round_was_delivered():
-    losses = Losses()
-    note(losses, "a", 1, judged(serial=3))
-    note(losses, "a", 2, judged(serial=4))
-    note(losses, "a", 3, judged(ApplyStatus.DEFERRED, serial=3))
-    losses.void(1, resumed(settled=4, a=marks_of(500)))
-    assert lost(losses, "a") == [2, 3]
+    in_flight = InFlight()
+    note(in_flight, "a", 1, judged(serial=3))
+    note(in_flight, "a", 2, judged(serial=4))
+    note(in_flight, "a", 3, judged(ApplyStatus.DEFERRED, serial=3))
+    in_flight.void(1, resumed(watermark=4, a=marks_of(500)))
+    assert lost(in_flight, "a") == [2, 3]
 
 
 def test_who_takes_over_hears_of_what_was_accepted_before():
-    losses = Losses()
-    losses.take_over("a", Standing(4, {3: 0, 4: 0}, 1), 7)
-    note(losses, "a", 5, judged(marks=marks_of(3)))
-    losses.void(1, resumed(a=marks_of(3)))
-    assert lost(losses, "a") == [4, 5]
-    losses.take_over("a", Standing(9, {8: 0, 9: 0}, 1), 7)  # an answer that the end has overtaken
-    assert lost(losses, "a") == [8, 9]
+    in_flight = InFlight()
+    in_flight.take_over("a", WorkerProgress(4, {3: 0, 4: 0}, 1), 7)
+    note(in_flight, "a", 5, judged(marks=marks_of(3)))
+    in_flight.void(1, resumed(a=marks_of(3)))
+    assert lost(in_flight, "a") == [4, 5]
+    in_flight.take_over("a", WorkerProgress(9, {8: 0, 9: 0}, 1), 7)  # an answer that the end has overtaken
+    assert lost(in_flight, "a") == [8, 9]
 
 
 def test_gradient_that_a_finalizer_offers_while_another_is_noted_is_not_forgotten():
-    losses = Losses()
+    in_flight = InFlight()
 
     class Interrupted:
         """What a shard says of a gradient: while it is looked at, a finalizer offers another one."""
 
-        receipt, serial, settled = judged().receipt, 0, 0
+        receipt, serial, watermark = judged().receipt, 0, 0
 
         @property
         def marks(self):
-            note(losses, "a", 6, judged())
+            note(in_flight, "a", 6, judged())
             return NO_MARKS
 
-    note(losses, "a", 5, Interrupted())
-    losses.void(1, resumed())
-    assert lost(losses, "a") == [5, 6]
+    note(in_flight, "a", 5, Interrupted())
+    in_flight.void(1, resumed())
+    assert lost(in_flight, "a") == [5, 6]
 
 
 def test_nothing_is_lost_of_a_round_that_is_kept():
-    losses = Losses()
-    note(losses, 1, 0, judged())
-    losses.void(1, resumed()._replace(is_durable=True))
-    note(losses, 1, 1, judged())
-    assert lost(losses, 1) == []
+    in_flight = InFlight()
+    note(in_flight, 1, 0, judged())
+    in_flight.void(1, resumed()._replace(is_durable=True))
+    note(in_flight, 1, 1, judged())
+    assert lost(in_flight, 1) == []
 
 
 def accepted(worker, *sequences):
@@ -194,55 +194,59 @@ def sequences_in(marks):
     return {} if marks is None else {i for i in range(marks.highest + 1) if marks.status_of(i) is not None}
 
 
-def test_ground_tells_of_a_delivery_once_it_is_recorded_and_final():
-    ground = Ground(None)
-    ground.settle(accepted("a", 0, 1), 0, (b"taker", 1), is_final=False)
-    ground.settle(accepted("a", 2), 1, None, is_final=True)
-    assert (sequences_in(ground.known("a")), ground.known_serial(2)) == (set(), 0)
-    assert ground.unknown_of("a") == {0: 0, 1: 0, 2: 1}
-    recorded, deliveries = ground.record()
+def test_committed_state_tells_of_a_delivery_once_it_is_recorded_and_final():
+    committed = CommittedState(None)
+    committed.commit(accepted("a", 0, 1), 0, (b"taker", 1), is_final=False)
+    committed.commit(accepted("a", 2), 1, None, is_final=True)
+    assert (sequences_in(committed.final_marks("a")), committed.final_watermark(2)) == (set(), 0)
+    assert committed.provisional_of("a") == {0: 0, 1: 0, 2: 1}
+    recorded, deliveries = committed.record()
     assert sequences_in(recorded.marks["a"]) == {0, 1, 2}
-    ground.finish((b"taker", 1))
-    assert ground.known_serial(2) == 0
-    ground.recorded(deliveries)
-    assert (sequences_in(ground.known("a")), ground.known_serial(2), ground.unknown_of("a")) == ({0, 1, 2}, 2, {})
-    assert not ground.unsettle((b"taker", 1))
+    committed.finalize((b"taker", 1))
+    assert committed.final_watermark(2) == 0
+    committed.mark_recorded(deliveries)
+    assert (sequences_in(committed.final_marks("a")), committed.final_watermark(2), committed.provisional_of("a")) == (
+        {0, 1, 2},
+        2,
+        {},
+    )
+    assert not committed.revert((b"taker", 1))
 
 
-def test_ground_takes_back_one_delivery_and_keeps_those_after_it():
-    ground = Ground(None)
+def test_committed_state_takes_back_one_delivery_and_keeps_those_after_it():
+    committed = CommittedState(None)
     for take, sequence in enumerate((0, 200, 201)):
-        ground.settle(accepted("a", sequence), take, (b"taker", take), is_final=take != 1)
-    ground.settle(accepted("b", 0), 3, None, is_final=True)
-    assert ground.unsettle((b"taker", 1))
-    assert not ground.was_delivered((b"taker", 1)) and ground.was_delivered((b"taker", 2))
-    assert ground.marks["a"] == marks_of(0, 201)
-    ground.recorded(ground.record()[1])
-    assert (ground.known("a"), ground.known("b")) == (marks_of(0, 201), marks_of(0))
+        committed.commit(accepted("a", sequence), take, (b"taker", take), is_final=take != 1)
+    committed.commit(accepted("b", 0), 3, None, is_final=True)
+    assert committed.revert((b"taker", 1))
+    assert not committed.was_delivered((b"taker", 1)) and committed.was_delivered((b"taker", 2))
+    assert committed.marks["a"] == marks_of(0, 201)
+    committed.mark_recorded(committed.record()[1])
+    assert (committed.final_marks("a"), committed.final_marks("b")) == (marks_of(0, 201), marks_of(0))
 
 
-def test_ground_lets_nobody_take_back_what_is_long_past():
-    ground = Ground(None)
+def test_committed_state_lets_nobody_take_back_what_is_long_past():
+    committed = CommittedState(None)
     for take in range(200):
-        ground.settle(accepted("a", take), take, (b"taker", take), is_final=False)
-        ground.recorded(ground.record()[1])
-    assert len(ground.unknown_of("a")) == 64
-    assert not ground.unsettle((b"taker", 100))
-    assert ground.unsettle((b"taker", 199))
+        committed.commit(accepted("a", take), take, (b"taker", take), is_final=False)
+        committed.mark_recorded(committed.record()[1])
+    assert len(committed.provisional_of("a")) == 64
+    assert not committed.revert((b"taker", 100))
+    assert committed.revert((b"taker", 199))
 
 
 def test_round_whose_shards_do_not_come_back_is_an_error_and_no_wait_without_end():
     async def wait():
-        life = Incarnations(None, (), None, None, {}, None)
-        await life.ready(0.0)
-        life._beginning = asyncio.get_running_loop().create_future()
-        await life.ready(0.01)
+        recovery = Recovery(None, (), None, None, {}, None)
+        await recovery.ready(0.0)
+        recovery._beginning = asyncio.get_running_loop().create_future()
+        await recovery.ready(0.01)
 
     def no_shards(self):
         self._has_begun = True
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Incarnations, "_first", lambda self: asyncio.sleep(0, no_shards(self)))
+        patch.setattr(Recovery, "_begin_first", lambda self: asyncio.sleep(0, no_shards(self)))
         with pytest.raises(gq.UnavailableError, match="does not come back"):
             asyncio.run(wait())
 
@@ -285,8 +289,8 @@ def test_pipeline_goes_on_when_a_callback_exits_its_thread():
         send=lambda _, prepared, held: prepared,
         receipt=lambda *_: ApplyReceipt(ApplyStatus.ACCEPTED, 0, 0, 1),
     )
-    losses = SimpleNamespace(owes=lambda _: False)
-    client = SimpleNamespace(incarnation=0, losses=losses, get=lambda call: gate.wait(TIMEOUT) and call)
+    in_flight = SimpleNamespace(has_unreported=lambda _: False)
+    client = SimpleNamespace(incarnation=0, in_flight=in_flight, get=lambda call: gate.wait(TIMEOUT) and call)
     target = SubmittingTarget(sender, client, 8)
     first, second = target.apply((), ApplyOptions(None)), target.apply((), ApplyOptions(None))
     first.add_done_callback(lambda _: sys.exit())
@@ -297,7 +301,7 @@ def test_pipeline_goes_on_when_a_callback_exits_its_thread():
 
 def test_file_of_a_round_belongs_to_one_job_until_that_ends(tmp_path):
     pytest.importorskip("safetensors")
-    first, second = (disk.Disk(str(tmp_path), "emb") for _ in range(2))
+    first, second = (checkpoints.CheckpointFile(str(tmp_path), "emb") for _ in range(2))
     assert first.load(0) is None
     with pytest.raises(gq.InvalidArgumentError, match="another Ray job keeps a round of that name"):
         second.load(0)
@@ -314,4 +318,4 @@ def test_file_that_no_round_on_ray_has_left_is_refused(tmp_path):
     with gq.SparseConditionalAccumulator("float32") as acc:
         acc.save(tmp_path / "emb.safetensors")
     with pytest.raises(gq.InvalidArgumentError, match="move the file away"):
-        disk.Disk(str(tmp_path), "emb").load(0)
+        checkpoints.CheckpointFile(str(tmp_path), "emb").load(0)

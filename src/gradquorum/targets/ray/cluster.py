@@ -21,7 +21,7 @@ ACTOR_OPTIONS = {
 """All actors are detached, so that they outlive the process that made them. The coordinator ends them."""
 
 
-def the_ray() -> Any:
+def connected_ray() -> Any:
     """Return Ray, connected as `ray.init` does: to a cluster that it finds, or to one that starts here and now.
 
     Raises:
@@ -51,7 +51,7 @@ def was_restarted() -> bool:
     with warnings.catch_warnings():
         # What we ask for is not deprecated, but itself asks for something that is: every user would be told.
         warnings.simplefilter("ignore", DeprecationWarning)
-        return bool(the_ray().get_runtime_context().was_current_actor_reconstructed)
+        return bool(connected_ray().get_runtime_context().was_current_actor_reconstructed)
 
 
 def actor_name(name: str) -> dict[str, str]:
@@ -59,4 +59,4 @@ def actor_name(name: str) -> dict[str, str]:
 
     Our namespace is derived from the user's, which may be anonymous: Ray warns of detached actors in such a one.
     """
-    return {"name": _PREFIX + name, "namespace": f"{_PREFIX}{the_ray().get_runtime_context().namespace}"}
+    return {"name": _PREFIX + name, "namespace": f"{_PREFIX}{connected_ray().get_runtime_context().namespace}"}

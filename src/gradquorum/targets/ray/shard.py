@@ -13,7 +13,7 @@ from gradquorum.core.errors import ClosedError, GradQuorumError, ResourceExhaust
 from gradquorum.core.host.reducers import make_reducers
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.targets.ray.protocol.codec import unpack_plans, unpack_rows
-from gradquorum.targets.ray.protocol.messages import Entry, Failure, Key, Plan, Recorded, Rows, Void
+from gradquorum.targets.ray.protocol.messages import Entry, Failure, Key, Plan, RollbackPoint, Rows, Void
 from gradquorum.targets.ray.protocol.sharding import dense_shard
 
 R = TypeVar("R")
@@ -37,22 +37,22 @@ class Shard:
         ]
         self._incarnation = 0
         """That of the coordinator; 0 until it has told us."""
-        self._recorded: Recorded | None = None
+        self._recorded: RollbackPoint | None = None
         self._held: dict[Key, dict[int, Any]] = {}
         """By key and member: `Rows`, or a block of this engine's that was compacted."""
         self._ended_sessions: set[bytes] = set()
 
     # The life of a round
 
-    async def live(self) -> None:
+    async def keepalive(self) -> None:
         """Never return: who waits for this hears when the actor dies."""
         await asyncio.Event().wait()
 
-    async def recall(self) -> Recorded | None:
+    async def rollback_point(self) -> RollbackPoint | None:
         """Return what the coordinator recorded last."""
         return self._recorded
 
-    async def begin(self, recorded: Recorded) -> None:
+    async def begin(self, recorded: RollbackPoint) -> None:
         """Begin an incarnation, with nothing held. One that is older comes too late."""
         if recorded.incarnation < self._incarnation:
             return
@@ -60,7 +60,7 @@ class Shard:
         self._recorded = recorded
         self._held.clear()
 
-    async def record(self, recorded: Recorded) -> Void | None:
+    async def record(self, recorded: RollbackPoint) -> Void | None:
         """Keep what a void round goes back to."""
         if recorded.incarnation != self._incarnation or self._recorded is None:
             return Void("the shard was restarted")
@@ -97,7 +97,7 @@ class Shard:
         """Return what the plans come to: for each member a result, None for one that is not here."""
         return await self._work(incarnation, plans, self._merge)
 
-    async def merge_apart(self, incarnation: int, plans: Sequence[Plan]) -> tuple[Any, Any]:
+    async def merge_remotely(self, incarnation: int, plans: Sequence[Plan]) -> tuple[Any, Any]:
         """Do the same in two returns: what went wrong, which is small, and the results, which may stay on this node."""
         results = await self.merge(incarnation, plans)
         return (None, results) if isinstance(results, list) else (results, None)

@@ -37,7 +37,7 @@ class Sender:
     def __init__(self, client: Client, number: int, spec: RoundSpec) -> None:
         self._client = client
         self._number = number
-        self._judges = make_reducers(spec) if spec.options.on_nonfinite != "keep" else None
+        self._finite_checkers = make_reducers(spec) if spec.options.on_nonfinite != "keep" else None
         self._split = get_engine(spec.options.engine).split
         self._mergers = make_mergers(spec)
 
@@ -63,7 +63,7 @@ class Sender:
         while True:
             client.check()
             seen = client.incarnation  # before the look at losses: what its beginning cost must have been reported
-            client.losses.report(client.reason, options.worker)
+            client.in_flight.report(client.reason, options.worker)
             if options.worker is not None:
                 client.join(options.worker)
             call, held = None, list[Any]()
@@ -73,7 +73,7 @@ class Sender:
             except RayError as error:
                 client.resume(seen, error)
                 was_judged = self.may_be_judged(held)
-                client.losses.report(client.reason, options.worker, outcome_known=not was_judged)
+                client.in_flight.report(client.reason, options.worker, outcome_known=not was_judged)
                 if options.sequence is None and was_judged:
                     raise UnavailableError(
                         f"a call was lost, as {client.reason or error}; whether the gradient counted is not known",
@@ -115,7 +115,7 @@ class Sender:
         """Return what the answer to an offer of an incarnation says, or raise it."""
         if isinstance(judged, Failure):
             raise judged.error
-        self._client.losses.note(options, judged, thread, seen)
+        self._client.in_flight.note(options, judged, thread, seen)
         return judged.receipt
 
     def may_be_judged(self, held: Sequence[Any]) -> bool:
@@ -164,7 +164,7 @@ class Sender:
 
     def _prepared(self, gradients: CheckedGradient, options: ApplyOptions, keep: bool) -> Prepared:
         parts: dict[int, dict[int, Part]] = {}
-        told = []
+        metadata = []
         for member, gradient in enumerate(gradients):
             num_bytes, finite = 0, True
             sent: list[tuple[int, Part]] = []
@@ -174,16 +174,16 @@ class Sender:
                 for shard, part in sent:
                     parts.setdefault(shard, {})[member] = part
             shards = tuple([shard for shard, _ in sent])
-            told.append(PartMetadata(shards, num_bytes, finite, gradient.late_error, gradient.row_shape))
+            metadata.append(PartMetadata(shards, num_bytes, finite, gradient.late_error, gradient.row_shape))
         deadline = None if options.timeout is None else Deadline(options.timeout)
-        return Prepared(self._client.new_number(), tuple(told), options, parts, deadline)
+        return Prepared(self._client.new_number(), tuple(metadata), options, parts, deadline)
 
     def _is_finite(self, member: int, gradient: CheckedSparse | CheckedDense) -> bool:
         """Judge a gradient as it is after its repeats are merged, in the wide type."""
-        if self._judges is None:
+        if self._finite_checkers is None:
             return True
         values = gradient[:2] if isinstance(gradient, CheckedSparse) else gradient[:1]
-        finite: bool = self._judges[member].block(*values, lend=True, check_finite=True).finite
+        finite: bool = self._finite_checkers[member].block(*values, lend=True, check_finite=True).finite
         return finite
 
     def _parts(

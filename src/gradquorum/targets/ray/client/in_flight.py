@@ -10,7 +10,7 @@ from gradquorum.core.rounds.dedup import NO_MARKS, WINDOW, Marks
 from gradquorum.core.rounds.membership import Worker, sort_workers
 from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.values.receipts import ApplyStatus
-from gradquorum.targets.ray.protocol.messages import Judged, Resumed, Standing
+from gradquorum.targets.ray.protocol.messages import Judged, Resumed, WorkerProgress
 
 _KEPT = (ApplyStatus.ACCEPTED, ApplyStatus.DEFERRED)
 
@@ -24,7 +24,7 @@ class _Accepted:
         """By sequence that of the round for which it was judged."""
 
 
-class Losses:
+class InFlight:
     """The receipts that a void round makes worthless, until they have been reported, each exactly once.
 
     Guarded by ``_lock``: all that is assigned outside `__init__`. A finalizer may come in under it, in the same thread:
@@ -35,7 +35,7 @@ class Losses:
         self._lock = threading.RLock()
         self._accepted: dict[Worker, _Accepted] = {}
         """By worker what is not known to be delivered, and the thread that offered the last of it."""
-        self._unnamed: dict[int, int] = {}
+        self._unsequenced: dict[int, int] = {}
         """How many gradients without a sequence were accepted, by the serial of their round."""
         self._lost: dict[Worker, _Accepted] = {}
         self._num_lost = 0
@@ -59,32 +59,32 @@ class Losses:
         with self._lock:
             late = self._late(incarnation)
             if late is None:
-                for other in [other for other in list(self._unnamed) if other < judged.settled]:
-                    self._unnamed.pop(other, None)
+                for other in [other for other in list(self._unsequenced) if other < judged.watermark]:
+                    self._unsequenced.pop(other, None)
             if options.worker is not None and options.sequence is not None:
                 serials = {options.sequence: serial} if kept else {}
                 if late is None:
                     _add(self._accepted, options.worker, serials, thread)
                     accepted = self._accepted[options.worker].serials
                     before = dict(accepted)
-                    for sequence in before.keys() - _undelivered(before, judged.marks, judged.settled):
+                    for sequence in before.keys() - _undelivered(before, judged.marks, judged.watermark):
                         accepted.pop(sequence, None)
                 else:
                     self._lose(options.worker, serials, thread, incarnation, late)
             elif receipt.status in _KEPT:
                 if late is None:
-                    self._unnamed[serial] = self._unnamed.get(serial, 0) + 1
-                elif incarnation != self._ended or late.settled is None or serial >= late.settled:
+                    self._unsequenced[serial] = self._unsequenced.get(serial, 0) + 1
+                elif incarnation != self._ended or late.watermark is None or serial >= late.watermark:
                     self._num_lost += 1
 
-    def take_over(self, worker: Worker, standing: Standing, thread: int) -> None:
+    def take_over(self, worker: Worker, progress: WorkerProgress, thread: int) -> None:
         """Note what was accepted of a worker before this process went on as that worker."""
         with self._lock:
-            late = self._late(standing.incarnation)
+            late = self._late(progress.incarnation)
             if late is None:
-                _add(self._accepted, worker, standing.undelivered, thread)
+                _add(self._accepted, worker, progress.undelivered, thread)
             else:
-                self._lose(worker, standing.undelivered, thread, standing.incarnation, late)
+                self._lose(worker, progress.undelivered, thread, progress.incarnation, late)
 
     def _late(self, incarnation: int) -> Resumed | None:
         """Return what the end of an incarnation has cost, if an answer from it comes after that; else None."""
@@ -96,8 +96,8 @@ class Losses:
         self, worker: Worker, serials: Mapping[int, int], thread: int, incarnation: int, resumed: Resumed
     ) -> None:
         """Count as lost what had not been delivered when an incarnation ended."""
-        settled = resumed.settled if incarnation == self._ended else None
-        lost = _undelivered(dict(serials), resumed.marks.get(worker), settled)
+        watermark = resumed.watermark if incarnation == self._ended else None
+        lost = _undelivered(dict(serials), resumed.marks.get(worker), watermark)
         if lost:
             _add(self._lost, worker, lost, thread)
 
@@ -110,13 +110,13 @@ class Losses:
             for worker, accepted in list(self._accepted.items()):
                 self._lose(worker, accepted.serials, accepted.thread, ended, resumed)
             self._accepted.clear()
-            settled = resumed.settled
+            watermark = resumed.watermark
             self._num_lost += sum(
-                n for serial, n in list(self._unnamed.items()) if settled is None or serial >= settled
+                n for serial, n in list(self._unsequenced.items()) if watermark is None or serial >= watermark
             )
-            self._unnamed.clear()
+            self._unsequenced.clear()
 
-    def owes(self, worker: Worker | None) -> bool:
+    def has_unreported(self, worker: Worker | None) -> bool:
         """Whether there is something that has to be reported before more is offered of a worker."""
         with self._lock:
             return worker in self._lost or bool(self._num_lost)
@@ -160,14 +160,14 @@ def _add(to: dict[Worker, _Accepted], worker: Worker, serials: Mapping[int, int]
     accepted.thread = thread
 
 
-def _undelivered(serials: Mapping[int, int], marks: Marks | None, settled: int | None) -> dict[int, int]:
+def _undelivered(serials: Mapping[int, int], marks: Marks | None, watermark: int | None) -> dict[int, int]:
     """Return those sequences that are not known to be delivered.
 
     Args:
         serials: of their rounds, by sequence.
         marks: of what has been delivered of their worker's.
-        settled: the serial of the oldest round that has not been delivered, which tells of those that the marks have
-            forgotten; None if that is not known.
+        watermark: the serial of the oldest undelivered round, None if unknown. It decides for sequences that are too
+            old for the marks.
     """
     marks = marks or NO_MARKS
     highest, window = marks.highest, marks.window
@@ -175,5 +175,7 @@ def _undelivered(serials: Mapping[int, int], marks: Marks | None, settled: int |
         sequence: serial
         for sequence, serial in serials.items()
         if sequence > highest
-        or (not window[highest - sequence] if highest - sequence <= WINDOW else settled is None or serial >= settled)
+        or (
+            not window[highest - sequence] if highest - sequence <= WINDOW else watermark is None or serial >= watermark
+        )
     }

@@ -102,7 +102,7 @@ class SubmittingTarget:
         """Send gradients in one call; None in its place if that could not be done. Return the calls to shards, too."""
         seen, call, held = self._client.incarnation, None, list[Any]()
         workers = [one.prepared.options.worker for one in batch]
-        if any(self._client.losses.owes(worker) for worker in workers):
+        if any(self._client.in_flight.has_unreported(worker) for worker in workers):
             return batch, seen, None, held  # one after the other, they hear what is lost before anything newer counts
         with contextlib.suppress(Exception):  # one after the other they will be told apart
             for worker in workers:

@@ -22,14 +22,14 @@ from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.system.threads import Daemon, KeyLocks
-from gradquorum.targets.ray.client.in_flight import Losses
-from gradquorum.targets.ray.cluster import ACTOR_OPTIONS, actor_name, connection, the_ray
+from gradquorum.targets.ray.client.in_flight import InFlight
+from gradquorum.targets.ray.cluster import ACTOR_OPTIONS, actor_name, connected_ray, connection
 from gradquorum.targets.ray.protocol.messages import Failure, Opened, Resumed, Void
 
-_BACK_SECONDS = 60.0
+_RESTART_SECONDS = 60.0
 """How long calls wait for a coordinator or shard that is being restarted."""
 _RETRY_SECONDS = 0.1
-_LOOK_SECONDS = 1.0
+_POLL_SECONDS = 1.0
 """How long a call may take before we look whether there is a connection still."""
 
 
@@ -47,7 +47,7 @@ def client_for(shared_name: str, spec: RoundSpec | None, target: Any, create: bo
         InvalidArgumentError: it has another spec.
         LookupError: there is none, and none may be made.
     """
-    deadline = monotonic() + _BACK_SECONDS
+    deadline = monotonic() + _RESTART_SECONDS
     for name in [name for name, other in list(_clients.items()) if not other.usable]:
         _clients.pop(name, None)  # without its lock, which may be held for long; at worst a new one is made twice
     while True:
@@ -75,7 +75,7 @@ def client_for(shared_name: str, spec: RoundSpec | None, target: Any, create: bo
 def find_coordinator(shared_name: str) -> Any:
     """Return the coordinator of that name in this namespace, None if there is none."""
     try:
-        return the_ray().get_actor(**actor_name(shared_name))
+        return connected_ray().get_actor(**actor_name(shared_name))
     except ValueError:
         return None
 
@@ -84,7 +84,7 @@ def make_coordinator(shared_name: str, spec: RoundSpec, target: Any) -> Any:
     """Return the coordinator of that name, creating it if necessary. It creates its own shards."""
     from gradquorum.targets.ray.coordinator.actor import Coordinator  # most processes only attach
 
-    actor_class = the_ray().remote(Coordinator).options(**actor_name(shared_name), **ACTOR_OPTIONS)
+    actor_class = connected_ray().remote(Coordinator).options(**actor_name(shared_name), **ACTOR_OPTIONS)
     return actor_class.remote(shared_name, spec, target)
 
 
@@ -135,12 +135,12 @@ class Client:
         self.shared_name = shared_name
         self.coordinator = coordinator
         self.token = secrets.token_bytes(16)
-        self.losses = Losses()
+        self.in_flight = InFlight()
         self._pid = os.getpid()
-        self._ray = the_ray()
+        self._ray = connected_ray()
         self._connection = connection(self._ray)
         self._is_in_task = self._ray.get_runtime_context().worker.mode == self._ray.WORKER_MODE
-        self._stay = self._new_stay()
+        self._keepalive = self._new_keepalive()
         self._lock = threading.RLock()
         self.incarnation = 0
         self.reason = ""
@@ -201,7 +201,7 @@ class Client:
         # Another thread that waits in Ray while that is shut down may stay there for ever:
         # https://github.com/ray-project/ray/issues/48018
         answer = _future(call)
-        while not concurrent.futures.wait([answer], min(max(until - monotonic(), 0.0), _LOOK_SECONDS)).done:
+        while not concurrent.futures.wait([answer], min(max(until - monotonic(), 0.0), _POLL_SECONDS)).done:
             if not self._is_connected:
                 raise _shut_down()
             if monotonic() >= until:
@@ -212,7 +212,7 @@ class Client:
         """Wait in Ray: Ctrl-C could leave a future locked, for which a thread of Ray's, and all calls, would wait."""
         while self._is_connected:
             try:
-                return self._ray.get(call, timeout=min(max(until - monotonic(), 0.0), _LOOK_SECONDS))
+                return self._ray.get(call, timeout=min(max(until - monotonic(), 0.0), _POLL_SECONDS))
             except self._ray.exceptions.GetTimeoutError:
                 if monotonic() >= until:
                     raise
@@ -273,7 +273,7 @@ class Client:
         number = self.new_number()
         try:
             self.release()  # the round may have to end first
-            opened: Opened = self.get(self.coordinator.open.remote(self.token, [self._stay], number, spec))
+            opened: Opened = self.get(self.coordinator.open.remote(self.token, [self._keepalive], number, spec))
         except (RayActorError, ClosedError, UnavailableError) as error:
             self._over = find_coordinator(self.shared_name) is None or isinstance(error, ClosedError)
             raise _GoneError(f"the round {self.shared_name!r} cannot be reached: {error}") from error
@@ -282,9 +282,9 @@ class Client:
             self.shards, self.bounds = opened.shards, opened.bounds
             if not self.incarnation:
                 self.incarnation = opened.incarnation
-            if self._ray.wait([self._stay], timeout=0)[0]:
+            if self._ray.wait([self._keepalive], timeout=0)[0]:
                 with contextlib.suppress(RayActorError, ClosedError, UnavailableError):  # the next call will say so
-                    self._return(self.incarnation)
+                    self._register(self.incarnation)
         return number, opened
 
     def close(self, number: int, *, for_all: bool) -> int:
@@ -329,25 +329,25 @@ class Client:
 
     # Incarnations
 
-    def _new_stay(self) -> Any:
+    def _new_keepalive(self) -> Any:
         """Return the call by which the coordinator knows that this process lives."""
-        stay = self.coordinator.stay.remote(self.token)
-        Daemon(functools.partial(self._watch, stay), "stay").start()
-        return stay
+        keepalive = self.coordinator.keepalive.remote(self.token)
+        Daemon(functools.partial(self._watch, keepalive), "keepalive").start()
+        return keepalive
 
-    def _watch(self, stay: Any) -> None:
+    def _watch(self, keepalive: Any) -> None:
         """Come back when the call ends. Not in the main thread, where Ctrl-C could leave the future locked."""
         with contextlib.suppress(UnavailableError):  # the next call will say so
-            _future(stay).add_done_callback(self._come_back)
+            _future(keepalive).add_done_callback(self._reconnect)
 
-    def _come_back(self, stay: Any) -> None:
+    def _reconnect(self, keepalive: Any) -> None:
         """Return to a coordinator that was restarted, in case this process has nothing to say to it for long."""
         from ray.exceptions import RayError
 
-        if isinstance(stay.exception(), RayError) and self.usable:  # this is a thread of Ray's: it must not wait
-            Daemon(self._try_to_come_back, "return").start()
+        if isinstance(keepalive.exception(), RayError) and self.usable:  # this is a thread of Ray's: it must not wait
+            Daemon(self._try_to_reconnect, "reconnect").start()
 
-    def _try_to_come_back(self) -> None:
+    def _try_to_reconnect(self) -> None:
         from ray.exceptions import RayError
 
         with contextlib.suppress(GradQuorumError, RayError):  # the next call will say so
@@ -367,17 +367,17 @@ class Client:
             raise ResourceExhaustedError(f"Ray has no memory for the gradient: {error}; nothing has changed") from error
         if isinstance(error, RayTaskError) and not isinstance(error.cause, RayError):
             raise GradQuorumError(f"an actor of the round {self.shared_name!r} failed: {error.cause!r}") from error
-        deadline = monotonic() + _BACK_SECONDS
+        deadline = monotonic() + _RESTART_SECONDS
         with self._lock:
             while self.incarnation == seen:
                 self.check()
                 try:
-                    resumed = self._return(seen)
+                    resumed = self._register(seen)
                 except ClosedError:
                     self._over = True
                     raise
                 except RayActorError as reason:
-                    self._look(reason, deadline)
+                    self._check_restarting(reason, deadline)
                 except self._ray.exceptions.GetTimeoutError as reason:
                     raise UnavailableError(f"the round {self.shared_name!r} does not come back") from reason
                 else:
@@ -385,23 +385,23 @@ class Client:
                         time.sleep(_RETRY_SECONDS)
                         return
                     self.reason = resumed.reason
-                    self.losses.void(seen, resumed)
+                    self.in_flight.void(seen, resumed)
                     self.is_durable = resumed.is_durable
                     self.incarnation = resumed.incarnation
 
-    def _return(self, seen: int) -> Resumed:
+    def _register(self, seen: int) -> Resumed:
         """Have the coordinator know, and watch, this process. With the lock."""
-        asked = {*self._joined, *self.losses.workers}
+        asked = {*self._joined, *self.in_flight.workers}
         while True:
-            if self._ray.wait([self._stay], timeout=0)[0]:
-                self._stay = self._new_stay()
-            options = self.token, seen, [self._stay], tuple(self._open), tuple(self._joined), tuple(asked)
-            resumed: Resumed = self.get(self.coordinator.resume.remote(*options), timeout=_BACK_SECONDS)
+            if self._ray.wait([self._keepalive], timeout=0)[0]:
+                self._keepalive = self._new_keepalive()
+            options = self.token, seen, [self._keepalive], tuple(self._open), tuple(self._joined), tuple(asked)
+            resumed: Resumed = self.get(self.coordinator.resume.remote(*options), timeout=_RESTART_SECONDS)
             # A call that is over was made to the coordinator before its restart: now it does not watch this process.
-            if not self._ray.wait([self._stay], timeout=0)[0]:
+            if not self._ray.wait([self._keepalive], timeout=0)[0]:
                 return resumed
 
-    def _look(self, reason: BaseException, deadline: float) -> None:
+    def _check_restarting(self, reason: BaseException, deadline: float) -> None:
         """See whether a coordinator that does not answer is coming back."""
         found = find_coordinator(self.shared_name)
         if found is None or found._actor_id != self.coordinator._actor_id:  # the name may be in use again

@@ -22,11 +22,11 @@ from gradquorum.core.system.threads import Daemon
 from gradquorum.targets.futures import LongWait, TakeFuture, log_waiting, outcome_of, try_to_resolve
 from gradquorum.targets.ray.client.session import Client, timeouts
 from gradquorum.targets.ray.protocol.messages import Detached, Void
-from gradquorum.targets.ray.protocol.sharding import dense_shard, join, own
+from gradquorum.targets.ray.protocol.sharding import dense_shard, join_results, owned_copy
 
 T = TypeVar("T")
 
-_LOOK_UP_SECONDS = 30.0
+_POLL_SECONDS = 30.0
 
 
 class _Request:
@@ -51,7 +51,7 @@ class Taker:
         self._members = tuple(spec.members.values())
         self._loops: dict[int, tuple[Any, Merged | None]] = {}
         """By take the event loop of the coroutine that waits for it, and its round, in case the loop is closed."""
-        self._owed: dict[int, Any] = {}
+        self._to_give_back: dict[int, Any] = {}
         """Takes that are to be given back, with the `Merged` of those that may have been delivered: the coordinator may
         not answer now, or a second Ctrl-C cuts that off.
 
@@ -81,7 +81,7 @@ class Taker:
                 if self._deliver(take):
                     return result
         except BaseException:
-            self._owed[take] = merged if merge is None else None
+            self._to_give_back[take] = merged if merge is None else None
             self._give_back(take)
             raise
 
@@ -95,9 +95,9 @@ class Taker:
         references: list[Any] = []
 
         def merge(seen: int, detached: Detached) -> Detached | Void:
-            calls = [actor.merge_apart.options(num_returns=2) for actor in client.shards]
+            calls = [actor.merge_remotely.options(num_returns=2) for actor in client.shards]
             returns = [call.remote(seen, detached.plans) for call in calls]
-            void = next((wrong for wrong in [client.get(wrong) for wrong, _ in returns] if wrong is not None), None)
+            void = next((error for error in [client.get(error) for error, _ in returns] if error is not None), None)
             references[:] = [results for _, results in returns]
             return detached if void is None else void._replace(began=True)
 
@@ -153,7 +153,7 @@ class Taker:
         wait = LongWait()
         while True:
             try:
-                return self._client.get(call, timeout=min(wait.log_after, _LOOK_UP_SECONDS))
+                return self._client.get(call, timeout=min(wait.log_after, _POLL_SECONDS))
             except GetTimeoutError:
                 if wait.is_due():
                     log_waiting(lambda: self._client.control(self._number, GetWaitStats()), num_required, wait)
@@ -170,9 +170,9 @@ class Taker:
         try:
             for i, member in enumerate(self._members):
                 if isinstance(member, SparseSpec):
-                    members.append(join([results[i] for results in each], member.dtype))
+                    members.append(join_results([results[i] for results in each], member.dtype))
                 else:
-                    members.append(own(each[dense_shard(i, len(each))][i], member.dtype))
+                    members.append(owned_copy(each[dense_shard(i, len(each))][i], member.dtype))
         except MemoryError as error:
             raise ResourceExhaustedError(
                 f"no memory for the result: {error or 'allocation failed'}; the round is kept whole for the next take"
@@ -221,12 +221,12 @@ class Taker:
             except GradQuorumError:
                 pass  # the round is over
             if type(is_back) is Void:  # an actor has died: our next call hears what that comes to
-                self._owed.setdefault(take, None)
+                self._to_give_back.setdefault(take, None)
                 return
-            merged = self._owed.get(take)
+            merged = self._to_give_back.get(take)
             if not is_back and merged is not None:
                 self._kept[take] = merged
-        self._owed.pop(take, None)
+        self._to_give_back.pop(take, None)
 
     def _take_kept(self, build: Callable[[Merged], T]) -> tuple[T] | None:
         """Return what `build` makes of a round that could not be given back, None if there is none."""
@@ -319,7 +319,7 @@ class Taker:
             return future
         except BaseException:
             future.is_handed_out = False
-            self._owed[take] = None
+            self._to_give_back[take] = None
             self._give_back(take)
             raise
 
@@ -355,7 +355,7 @@ class Taker:
                     return result
         except BaseException:
             if take in self._loops:  # else `reclaim` has given it back, and this is the garbage collector
-                self._owed[take] = merged
+                self._to_give_back[take] = merged
                 self._give_back(take)
             raise
         finally:
@@ -379,9 +379,9 @@ class Taker:
         for take, (loop, _) in tuple(self._loops.items()):
             # It may have returned meanwhile. Nothing is called after the first check, so no other thread comes between.
             if loop.is_closed() and take in self._loops:
-                self._owed[take] = self._loops[take][1]
+                self._to_give_back[take] = self._loops[take][1]
                 del self._loops[take]
-        for take in tuple(self._owed):
+        for take in tuple(self._to_give_back):
             self._give_back(take)
 
 

@@ -28,7 +28,7 @@ from gradquorum.targets.ray.client.take import Taker
 from gradquorum.targets.ray.client.unpickling import attach_unpickled
 from gradquorum.targets.ray.options import Target
 from gradquorum.targets.ray.protocol.messages import Detached, Opened
-from gradquorum.targets.ray.protocol.sharding import own
+from gradquorum.targets.ray.protocol.sharding import owned_copy
 
 T = TypeVar("T")
 
@@ -152,7 +152,7 @@ class RayTarget(AbstractTarget):
             case PublishedStep():
                 self._report()
             case LastSequence(worker):
-                self._client.losses.take_over(worker, answer, threading.get_ident())
+                self._client.in_flight.take_over(worker, answer, threading.get_ident())
                 self._report(worker)
                 answer = answer.sequence
         return cast(T, answer)
@@ -163,7 +163,7 @@ class RayTarget(AbstractTarget):
 
     def _report(self, worker: int | str | None = None) -> None:
         """Raise if something is lost of a worker, or with None of those that this thread has offered for."""
-        self._client.losses.report(self._client.reason, worker)
+        self._client.in_flight.report(self._client.reason, worker)
 
     def wait_published(self, step: int, timeout: float | None) -> int:
         self.check_open()
@@ -194,7 +194,7 @@ class RayTarget(AbstractTarget):
     def state(self) -> dict[str, NDArray[Any]]:
         self._taker.reclaim()
         state: dict[str, NDArray[Any]] = self._ask(self._client.coordinator.state)
-        return {name: own(array, np.dtype(array.dtype.str)) for name, array in state.items()}
+        return {name: owned_copy(array, np.dtype(array.dtype.str)) for name, array in state.items()}
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         self._taker.reclaim()

@@ -16,12 +16,12 @@ from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import monotonic
 from gradquorum.targets.futures import reclaim_abandoned
-from gradquorum.targets.ray.cluster import ACTOR_OPTIONS, actor_name, the_ray
-from gradquorum.targets.ray.coordinator.apply import Offers
-from gradquorum.targets.ray.coordinator.checkpoints import Disk
-from gradquorum.targets.ray.coordinator.control import Answers
+from gradquorum.targets.ray.cluster import ACTOR_OPTIONS, actor_name, connected_ray
+from gradquorum.targets.ray.coordinator.apply import ApplyHandler
+from gradquorum.targets.ray.coordinator.checkpoints import CheckpointFile
+from gradquorum.targets.ray.coordinator.control import ControlHandler
 from gradquorum.targets.ray.coordinator.leases import Leases
-from gradquorum.targets.ray.coordinator.recovery import Incarnations
+from gradquorum.targets.ray.coordinator.recovery import Recovery
 from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.coordinator.take import TakeQueue
 from gradquorum.targets.ray.protocol.messages import Failure, Opened, Resumed, Void
@@ -31,7 +31,7 @@ C = TypeVar("C", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 _GRACE_SECONDS = 60.0
 """How long a round without any process waits for the next one."""
-_BACK_SECONDS = 60.0
+_RESTART_SECONDS = 60.0
 """How long calls wait for a shard that is being restarted, and an ended coordinator for takers."""
 _END_SECONDS = 0.2
 """How long an ended coordinator stays to give its last answers."""
@@ -49,27 +49,27 @@ def make_shards(shared_name: str, spec: RoundSpec, target: Any) -> tuple[Any, ..
     custom = {name: value for name, value in target.resources.items() if name not in _NAMED_OPTIONS}
     named.setdefault("scheduling_strategy", "SPREAD")  # so that not all die with one node
     options = {**ACTOR_OPTIONS, **named, "resources": custom}
-    shard_class = the_ray().remote(Shard)
+    shard_class = connected_ray().remote(Shard)
     return tuple(
         shard_class.options(**actor_name(f"{shared_name}:shard:{i}"), **options).remote(spec, i, target.num_shards)
         for i in range(target.num_shards)
     )
 
 
-def _answered(method: C) -> C:
+def _rpc(method: C) -> C:
     """Wait until the round is there, and let errors travel as values."""
 
     @functools.wraps(method)
     async def call(self: Coordinator, *arguments: Any) -> Any:
         try:
-            await self.life.ready(_BACK_SECONDS)
+            await self.recovery.ready(_RESTART_SECONDS)
             return await method(self, *arguments)
         except (GradQuorumError, MemoryError) as error:
-            if self.life.is_lost:
+            if self.recovery.is_lost:
                 self._end()
             return Failure(error)
         finally:
-            self.life.flush()
+            self.recovery.flush()
 
     return call  # type: ignore[return-value]
 
@@ -85,50 +85,52 @@ class Coordinator:
         self._shared_name = shared_name
         self._spec = spec
         self._actors = make_shards(shared_name, spec, target)
-        self._keeps = target.lifetime == "detached"
+        self._is_detached = target.lifetime == "detached"
         self._threads = ThreadPoolExecutor(_MAX_WAITS, thread_name_prefix="gradquorum")
         self._sessions: dict[bytes, Session] = {}
         self._is_over = False
-        disk = None if target.folder is None else Disk(target.folder, shared_name)
-        self.life = Incarnations(spec, self._actors, target.bounds, self._threads, self._sessions, disk)
-        self._leases = Leases(self.life)
-        self._takes = TakeQueue(self.life, self._sessions)
-        self._offers = Offers(self.life, self._leases, may_wait=spec.options.max_bytes is not None)
-        self._answers = Answers(self.life, self._leases)
+        checkpoint = None if target.folder is None else CheckpointFile(target.folder, shared_name)
+        self.recovery = Recovery(spec, self._actors, target.bounds, self._threads, self._sessions, checkpoint)
+        self._leases = Leases(self.recovery)
+        self._takes = TakeQueue(self.recovery, self._sessions)
+        self._applies = ApplyHandler(self.recovery, self._leases, may_wait=spec.options.max_bytes is not None)
+        self._control = ControlHandler(self.recovery, self._leases)
 
     # Sessions and handles
 
-    async def stay(self, token: bytes) -> None:
+    async def keepalive(self, token: bytes) -> None:
         """Return when a session has ended. It is the reference to this call that dies with its process."""
         session = self._session(token)  # now: if its process dies meanwhile, it is not to be made again
-        await self.life.ready()
+        await self.recovery.ready()
         await session.ended.wait()
 
-    async def open(self, token: bytes, stay: list[Any], number: int, spec: RoundSpec | None) -> Any:
+    async def open(self, token: bytes, keepalive: list[Any], number: int, spec: RoundSpec | None) -> Any:
         """Give a process a handle, as `Opened`."""
         if self._is_over:  # it stays for its last answers, and may never have been ready
             return Failure(ClosedError("the round has been closed"))
-        self._watch(self._session(token), stay)  # before the round is there: its shards may never find a place
+        self._watch(self._session(token), keepalive)  # before the round is there: its shards may never find a place
         return await self._open(token, number, spec)
 
-    @_answered
+    @_rpc
     async def _open(self, token: bytes, number: int, spec: RoundSpec | None) -> Opened:
         if self._is_over:
             raise ClosedError("the round has been closed")
         if spec is not None:
             self._spec.check_same(self._shared_name, spec)
-        handle = self.life.host.round.open()
+        handle = self.recovery.host.round.open()
         assert handle is not None
         self._session(token).handles[number] = handle
-        host, bounds = self.life.host, self.life.shards.bounds
-        return Opened(host.engine_name, self._spec, self.life.incarnation, self._actors, bounds, host.round.num_workers)
+        host, bounds = self.recovery.host, self.recovery.shards.bounds
+        return Opened(
+            host.engine_name, self._spec, self.recovery.incarnation, self._actors, bounds, host.round.num_workers
+        )
 
-    @_answered
+    @_rpc
     async def resume(
         self,
         token: bytes,
         seen: int,
-        stay: list[Any],
+        keepalive: list[Any],
         numbers: Sequence[int],
         joined: Sequence[Worker],
         asked: Sequence[Worker],
@@ -137,42 +139,44 @@ class Coordinator:
         if self._is_over:
             raise ClosedError("the round has been closed")
         session = self._session(token)
-        self._watch(session, stay)
-        if seen == self.life.incarnation:
-            await self.life.check()
+        self._watch(session, keepalive)
+        if seen == self.recovery.incarnation:
+            await self.recovery.check()
         for number in numbers:
             if number not in session.handles:
-                handle = self.life.host.round.open()
+                handle = self.recovery.host.round.open()
                 assert handle is not None
                 session.handles[number] = handle
         for worker in joined:
             self._leases.join(session, worker)
-            self.life.host.round.join(self.life.keeper, worker)
-        ground = self.life.ground
-        marks = {worker: ground.marks[worker] for worker in asked if worker in ground.marks}
-        settled = ground.settled.get(seen)
-        return Resumed(self.life.incarnation, self.life.reason, marks, settled, self.life.disk is not None)
+            self.recovery.host.round.join(self.recovery.keeper, worker)
+        committed = self.recovery.committed
+        marks = {worker: committed.marks[worker] for worker in asked if worker in committed.marks}
+        watermark = committed.watermark.get(seen)
+        return Resumed(
+            self.recovery.incarnation, self.recovery.reason, marks, watermark, self.recovery.checkpoint is not None
+        )
 
     async def close(self, token: bytes, number: int, for_all: bool) -> Any:
         """Close a handle, and return how many gradients that discarded. For all, do so even if a shard is gone."""
         count = await self._close(token, number, for_all)
         if for_all:
-            if self.life.disk is not None:
-                self.life.disk.remove()
+            if self.recovery.checkpoint is not None:
+                self.recovery.checkpoint.remove()
             self._end()
         return count
 
-    @_answered
+    @_rpc
     async def _close(self, token: bytes, number: int, for_all: bool) -> int:
         session = self._sessions.get(token)
         handle = None if session is None else session.handles.pop(number, None)
         if session is None or handle is None:
             return 0
-        count = self.life.host.round.close(handle, for_all=for_all)
-        if for_all or not (self._keeps or self._has_handles or self.life.is_young):
-            count += self.life.host.round.close(self.life.keeper, for_all=True)
+        count = self.recovery.host.round.close(handle, for_all=for_all)
+        if for_all or not (self._is_detached or self._has_handles or self.recovery.was_just_restarted):
+            count += self.recovery.host.round.close(self.recovery.keeper, for_all=True)
             self._end()
-        elif not (self._keeps or self._has_handles):
+        elif not (self._is_detached or self._has_handles):
             self._closing = asyncio.ensure_future(self._end_if_alone())
         return count
 
@@ -191,16 +195,16 @@ class Coordinator:
             self._sessions[token] = Session(token)
         return self._sessions[token]
 
-    def _watch(self, session: Session, stay: list[Any]) -> None:
+    def _watch(self, session: Session, keepalive: list[Any]) -> None:
         """End a session when the process that owns the reference dies."""
         if session.watch is None:
-            session.watch = asyncio.ensure_future(self._end_with(session, stay[0]))
+            session.watch = asyncio.ensure_future(self._end_with(session, keepalive[0]))
 
-    async def _end_with(self, session: Session, stay: Any) -> None:
+    async def _end_with(self, session: Session, keepalive: Any) -> None:
         from ray.exceptions import RayActorError, RayError
 
         try:
-            await stay
+            await keepalive
         except RayActorError:  # a call to the coordinator before this one: that says nothing of the process
             session.watch = None
             return
@@ -208,21 +212,21 @@ class Coordinator:
             _logger.info("a process has ended: %s", error)
         session.ended.set()
         self._leaving = asyncio.ensure_future(self._end_if_deserted())
-        await self.life.ready()
+        await self.recovery.ready()
         self._sessions.pop(session.token, None)
-        round_ = self.life.host.round
+        round_ = self.recovery.host.round
         self._takes.end_session(session)
         for handle in session.handles.values():
             if not handle.closed:
                 round_.close(handle)
         reclaim_abandoned(round_)
         self._leases.lose(session)
-        self.life.forget_session(session.token)
-        self.life.flush()
+        self.recovery.forget_session(session.token)
+        self.recovery.flush()
 
     @property
     def _is_deserted(self) -> bool:
-        return not self._keeps and all(session.ended.is_set() for session in self._sessions.values())
+        return not self._is_detached and all(session.ended.is_set() for session in self._sessions.values())
 
     async def _end_if_deserted(self) -> None:
         """End a round whose processes have all died, unless another one comes. It need not have come back for that."""
@@ -240,11 +244,13 @@ class Coordinator:
     async def _kill(self) -> None:
         import ray
 
-        self.life.stop()
-        until = monotonic() + _BACK_SECONDS
-        is_awaited = True
-        while is_awaited and monotonic() < until:
-            is_awaited = self.life.is_awaited  # before the sleep, in which the answer to the last delivery gets out
+        self.recovery.stop()
+        until = monotonic() + _RESTART_SECONDS
+        has_undelivered = True
+        while has_undelivered and monotonic() < until:
+            has_undelivered = (
+                self.recovery.has_undelivered
+            )  # before the sleep, in which the answer to the last delivery gets out
             await asyncio.sleep(_END_SECONDS)
         for actor in self._actors:
             ray.kill(actor)
@@ -255,7 +261,7 @@ class Coordinator:
         if self._is_over:
             raise ClosedError("the round has been closed")
         session = self._sessions.get(token)
-        if session is None or incarnation != self.life.incarnation:
+        if session is None or incarnation != self.recovery.incarnation:
             return None
         handle = session.handles.get(number)
         if handle is None:
@@ -264,91 +270,91 @@ class Coordinator:
 
     # Applies
 
-    @_answered
+    @_rpc
     async def offer(self, token: bytes, incarnation: int, number: int, offers: bytes, *held: Any) -> Any:
         """Judge gradients, packed. Ray calls this when the shards have answered that they hold them."""
-        return await self._offers.judge(self._get(token, incarnation, number), token, offers, held)
+        return await self._applies.judge(self._get(token, incarnation, number), token, offers, held)
 
-    @_answered
+    @_rpc
     async def withdraw_offer(self, token: bytes, number: int) -> None:
         """Judge a gradient no more, by the number of its key; its offer, if it waits, is answered at once."""
         if token in self._sessions:
-            self._offers.withdraw(self._sessions[token], number)
+            self._applies.withdraw(self._sessions[token], number)
 
     # Takes
 
-    @_answered
+    @_rpc
     async def take(self, token: bytes, incarnation: int, number: int, take: int, *options: Any) -> Any:
         found = self._get(token, incarnation, number)
         if found is None:
-            return self.life.void()
+            return self.recovery.void()
         self._takes.enqueue(*found, take, *options)
         return await self._takes.wait(token, take)
 
-    @_answered
+    @_rpc
     async def enqueue(self, token: bytes, incarnation: int, number: int, take: int, *options: Any) -> Void | None:
         """Put a take in the queue, for `await_take`."""
         found = self._get(token, incarnation, number)
         if found is None:
-            return self.life.void()
+            return self.recovery.void()
         self._takes.enqueue(*found, take, *options)
         return None
 
-    @_answered
+    @_rpc
     async def await_take(self, token: bytes, take: int) -> Any:
         return await self._takes.wait(token, take)
 
-    @_answered
+    @_rpc
     async def withdraw(self, token: bytes, take: int) -> bool:
         return await self._takes.withdraw(token, take)
 
-    @_answered
+    @_rpc
     async def deliver(self, token: bytes, take: int, final: bool) -> Void | None:
         return await self._takes.deliver(token, take, final)
 
-    @_answered
+    @_rpc
     async def give_back(self, token: bytes, take: int) -> bool | Void:
         return await self._takes.give_back(token, take)
 
     # All the rest is the round's own
 
-    @_answered
+    @_rpc
     async def leave(self, token: bytes, incarnation: int, worker: Worker) -> Void | None:
         """Let a worker leave, whether the handle it came by is open or not."""
         session = self._sessions.get(token)
-        if session is None or incarnation != self.life.incarnation:
-            return self.life.void()
+        if session is None or incarnation != self.recovery.incarnation:
+            return self.recovery.void()
         self._leases.end(worker)
         return None
 
-    @_answered
+    @_rpc
     async def control(self, token: bytes, incarnation: int, number: int, operation: Operation[Any]) -> Any:
         found = self._get(token, incarnation, number)
-        return self.life.void() if found is None else await self._answers.run(found[1], operation)
+        return self.recovery.void() if found is None else await self._control.run(found[1], operation)
 
-    @_answered
+    @_rpc
     async def wait_published(
         self, token: bytes, incarnation: int, number: int, step: int, timeout: float | None
     ) -> Any:
         found = self._get(token, incarnation, number)
-        return self.life.void() if found is None else await self._answers.wait_published(found[1], step, timeout)
+        return self.recovery.void() if found is None else await self._control.wait_published(found[1], step, timeout)
 
-    @_answered
+    @_rpc
     async def join_worker(self, token: bytes, incarnation: int, number: int, worker: Worker) -> Any:
         found = self._get(token, incarnation, number)
-        return self.life.void() if found is None else await self._answers.join_worker(*found, worker)
+        return self.recovery.void() if found is None else await self._control.join_worker(*found, worker)
 
-    @_answered
+    @_rpc
     async def watch_worker(self, token: bytes, incarnation: int, number: int, worker: Worker, call: list[Any]) -> Any:
         found = self._get(token, incarnation, number)
-        return self.life.void() if found is None else await self._answers.watch_worker(found[1], worker, call)
+        return self.recovery.void() if found is None else await self._control.watch_worker(found[1], worker, call)
 
-    @_answered
+    @_rpc
     async def state(self, token: bytes, incarnation: int, number: int) -> Any:
         found = self._get(token, incarnation, number)
-        return self.life.void() if found is None else await self._answers.state(found[1])
+        return self.recovery.void() if found is None else await self._control.state(found[1])
 
-    @_answered
+    @_rpc
     async def load_state(self, token: bytes, incarnation: int, number: int, state: Mapping[str, Any]) -> Any:
         found = self._get(token, incarnation, number)
-        return self.life.void() if found is None else await self._answers.load_state(found[1], state)
+        return self.recovery.void() if found is None else await self._control.load_state(found[1], state)

@@ -12,7 +12,7 @@ from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.ray.coordinator.leases import Leases
-from gradquorum.targets.ray.coordinator.recovery import Incarnations
+from gradquorum.targets.ray.coordinator.recovery import Recovery
 from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.protocol.codec import PackedAnswers, pack_judged, unpack_offers
 from gradquorum.targets.ray.protocol.messages import Failure, Judged, Offer, Void
@@ -21,22 +21,22 @@ _NO_VERSION = -1
 """Of what has changed nothing."""
 
 
-class Offers:
+class ApplyHandler:
     """Judges what is offered. Nothing here changes after `__init__`. Only the coordinator's event loop calls this."""
 
-    def __init__(self, life: Incarnations, leases: Leases, *, may_wait: bool) -> None:
+    def __init__(self, recovery: Recovery, leases: Leases, *, may_wait: bool) -> None:
         """Note who knows of the round and of its workers, and whether an offer may have to wait for room."""
-        self._life = life
+        self._recovery = recovery
         self._leases = leases
         self._may_wait = may_wait
 
     async def judge(
-        self, by: tuple[Session, Handle] | None, token: bytes, offers: bytes, held: Sequence[Any]
+        self, caller: tuple[Session, Handle] | None, token: bytes, offers: bytes, held: Sequence[Any]
     ) -> PackedAnswers | Void:
         """Judge gradients, packed, of a handle.
 
         Args:
-            by: whose they are; None if they were offered to an incarnation that is over.
+            caller: their session and handle; None if they were offered to an incarnation that is over.
             token: of the session.
             offers: as `pack_offers` has packed them.
             held: what the shards have answered that were sent the rows.
@@ -48,51 +48,56 @@ class Offers:
             GradQuorumError: a shard could not hold them. None has been judged.
             UnavailableError: they have been judged, and the round could not be saved.
         """
-        life, incarnation, saving = self._life, self._life.incarnation, self._life.saving
+        recovery, incarnation, writer = self._recovery, self._recovery.incarnation, self._recovery.writer
         for answer in held:
             if type(answer) is Void:
-                if by is not None:
-                    life.end(answer.reason)  # we should have heard of that before: the rows are nowhere
-                return life.void()
+                if caller is not None:
+                    recovery.roll_back(answer.reason)  # we should have heard of that before: the rows are nowhere
+                return recovery.void()
             if type(answer) is Failure:
                 raise answer.error
-        if by is None:
-            return life.void()
+        if caller is None:
+            return recovery.void()
         answers: list[Judged | Failure | Void] = []
         versions = []
         for offer in unpack_offers(token, offers):
-            is_over = incarnation != life.incarnation
-            answer, version = (life.void(), _NO_VERSION) if is_over else await self._judge(*by, offer)
+            is_over = incarnation != recovery.incarnation
+            answer, version = (recovery.void(), _NO_VERSION) if is_over else await self._judge(*caller, offer)
             answers.append(answer)
             versions.append(version)
-        if saving is not None and not await saving.save():
-            is_saved = [version <= saving.version for version in versions]
-            answers = [answer if saved else life.void() for answer, saved in zip(answers, is_saved, strict=True)]
-        return life.void() if all(type(answer) is Void for answer in answers) else pack_judged(answers)
+        if writer is not None and not await writer.save():
+            is_saved = [version <= writer.version for version in versions]
+            answers = [answer if saved else recovery.void() for answer, saved in zip(answers, is_saved, strict=True)]
+        return recovery.void() if all(type(answer) is Void for answer in answers) else pack_judged(answers)
 
     def withdraw(self, session: Session, number: int) -> None:
         """Let a gradient wait for room no longer, or not be judged when it comes."""
-        shards, key, deadline = self._life.shards, (session.token, number), session.waiting.get(number)
+        shards, key, deadline = self._recovery.shards, (session.token, number), session.waiting.get(number)
         if deadline is not None:
-            self._life.host.round.budget.end_wait(deadline)
-        elif key not in shards.leases:
-            session.given_up.append(number)
-            shards.freed.append((key, shards.everyone))  # it may never come
+            self._recovery.host.round.budget.end_wait(deadline)
+        elif key not in shards.pins:
+            session.cancelled.append(number)
+            shards.freed.append((key, shards.indices))  # it may never come
 
     async def _judge(self, session: Session, handle: Handle, offer: Offer) -> tuple[Judged | Failure | Void, int]:
         """Judge a gradient; return the answer, and the version of the round that has it."""
-        life, host, options, incarnation = self._life, self._life.host, offer.options, self._life.incarnation
+        recovery, host, options, incarnation = (
+            self._recovery,
+            self._recovery.host,
+            offer.options,
+            self._recovery.incarnation,
+        )
         parts: Any = offer.parts  # to the host gradients like any others, to be put in order by our reducers
-        lease = life.shards.offered(offer.key, offer.shards)
+        pin = recovery.shards.offered(offer.key, offer.shards)
         serial, number = host.round.serial, offer.key[1]
         try:
-            if number in session.given_up:
+            if number in session.cancelled:
                 raise CancelledError("apply was cancelled")
             if options.worker is not None:
                 self._leases.join(session, options.worker)
             if self._may_wait:
                 deadline = session.waiting[number] = Deadline(options.timeout)
-                applied = await life.in_thread(_apply, host, handle, parts, options, deadline)
+                applied = await recovery.in_thread(_apply, host, handle, parts, options, deadline)
                 if type(applied) is Void:
                     return applied, _NO_VERSION
             else:
@@ -101,12 +106,14 @@ class Offers:
             return Failure(error), _NO_VERSION
         finally:
             session.waiting.pop(number, None)
-            del lease
+            del pin
         receipt, version = applied
-        if incarnation != life.incarnation:  # the round has been emptied: it does not say any more what was delivered
+        if (
+            incarnation != recovery.incarnation
+        ):  # the round has been emptied: it does not say any more what was delivered
             return Judged(receipt, serial, 0, None), version
-        marks = None if options.worker is None else life.ground.known(options.worker)
-        return Judged(receipt, serial, life.ground.known_serial(host.round.oldest_serial), marks), version
+        marks = None if options.worker is None else recovery.committed.final_marks(options.worker)
+        return Judged(receipt, serial, recovery.committed.final_watermark(host.round.oldest_serial), marks), version
 
 
 def _apply(

@@ -22,7 +22,7 @@ from gradquorum.core.host.host import RoundHost
 from gradquorum.core.rounds.records import Snapshot
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import monotonic
-from gradquorum.targets.ray.coordinator.committed import Ground
+from gradquorum.targets.ray.coordinator.committed import CommittedState
 from gradquorum.targets.ray.protocol.messages import TakeKey
 
 _DELIVERED = "delivered"
@@ -33,7 +33,7 @@ _NOTICE_SECONDS = 2.0
 """How long after a call to a shard has failed we may hear that it has died."""
 
 
-class Disk:
+class CheckpointFile:
     """The file of one round. A folder may hold those of many, and has to be the same one on all nodes.
 
     Guarded by ``_lock``: the claim and the file.
@@ -46,7 +46,7 @@ class Disk:
             raise InvalidArgumentError(f"folder: expected one that can be made: {error}") from error
         name = quote(shared_name, safe="", errors="surrogatepass")
         self._path, self._lock_path = (os.path.join(folder, name + suffix) for suffix in (".safetensors", ".lock"))
-        self.turn = asyncio.Lock()
+        self.io_lock = asyncio.Lock()
         """Held by who saves or loads, in the coordinator's event loop."""
         self._lock = threading.Lock()
         self._claim: int | None = None
@@ -125,7 +125,7 @@ class Disk:
             time.sleep(_RETRY_SECONDS)
 
 
-class Saving:
+class CheckpointWriter:
     """Saves one incarnation, and knows with what of it the next one begins.
 
     When an incarnation ends, its `keeper` is closed: no other write of it begins. The next one reads the file after the
@@ -135,20 +135,20 @@ class Saving:
 
     def __init__(
         self,
-        disk: Disk,
+        checkpoint: CheckpointFile,
         threads: Executor,
         host: RoundHost,
         reducers: Sequence[Any],
         keeper: Handle,
-        ground: Ground,
+        committed: CommittedState,
     ) -> None:
-        self._disk = disk
+        self._checkpoint = checkpoint
         self._threads = threads
         self._spec = host.spec
         self._round = host.round
         self._reducers = reducers
         self._keeper = keeper
-        self._ground = ground
+        self._committed = committed
         self.version = -1
         """That of the round in the file."""
 
@@ -162,7 +162,7 @@ class Saving:
         """
         wanted = self._round.version
         try:
-            async with self._disk.turn:
+            async with self._checkpoint.io_lock:
                 return self.version >= wanted or await self._write()
         except GradQuorumError as error:
             if not self._keeper.closed:
@@ -171,9 +171,9 @@ class Saving:
                 raise UnavailableError(f"{error}. The call took effect in memory only", outcome_known=False) from error
             return False
 
-    async def settle(self) -> bool:
+    async def wait_for_write(self) -> bool:
         """Wait until it is known what becomes of the changes until now; False if some may be forgotten."""
-        async with self._disk.turn:
+        async with self._checkpoint.io_lock:
             return not self._keeper.closed
 
     async def _write(self) -> bool:
@@ -184,7 +184,7 @@ class Saving:
             version = self._round.version
             snapshot = self._round.snapshot(self._keeper)
         loop = asyncio.get_running_loop()
-        await loop.run_in_executor(self._threads, self._write_snapshot, snapshot, self._ground.delivered)
+        await loop.run_in_executor(self._threads, self._write_snapshot, snapshot, self._committed.delivered)
         self.version = version
         return True
 
@@ -193,4 +193,4 @@ class Saving:
             state = encode(snapshot, self._spec, self._reducers)
         except MemoryError as error:
             raise GradQuorumError("the round could not be saved: no memory") from error
-        self._disk.save(state, delivered)
+        self._checkpoint.save(state, delivered)

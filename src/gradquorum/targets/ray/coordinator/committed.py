@@ -12,11 +12,11 @@ from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.records import Contribution, Snapshot
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.values.receipts import ApplyStatus
-from gradquorum.targets.ray.protocol.messages import Recorded, TakeKey
+from gradquorum.targets.ray.protocol.messages import RollbackPoint, TakeKey
 
 _MAX_DELIVERED = 64
 """So many takes are remembered as delivered, in case the coordinator dies before their takers hear of it."""
-_MAX_UNSETTLED = 64
+_MAX_REVERTIBLE = 64
 """A take can be given back until so many others have come after it."""
 _MAX_ENDED = 64
 """Of so many incarnations it is known how far they came."""
@@ -39,17 +39,17 @@ class _Delivery:
         """Whether it outlives the coordinator."""
 
 
-class Ground:
+class CommittedState:
     """The marks of what has been delivered or discarded, and the steps that go with them.
 
     A delivery that can still be taken back, or would be forgotten if the coordinator died now, counts if the round
     becomes void. But no worker is told of it yet: it would let go of gradients that it may have to send again. See
-    `known`.
+    `final_marks`.
 
     Only the coordinator's event loop calls this.
     """
 
-    def __init__(self, recorded: Recorded | None) -> None:
+    def __init__(self, recorded: RollbackPoint | None) -> None:
         self.incarnation = 0 if recorded is None else recorded.incarnation
         self._version = 0 if recorded is None else recorded.version
         self._step = 0 if recorded is None else recorded.step
@@ -57,14 +57,14 @@ class Ground:
         self.marks: dict[Worker, Marks] = {} if recorded is None else dict(recorded.marks)
         self._members: dict[Worker, bool] = {} if recorded is None else dict(recorded.members)
         self._delivered = deque(() if recorded is None else recorded.delivered, _MAX_DELIVERED)
-        self.settled: dict[int, int] = {} if recorded is None else dict(recorded.settled)
+        self.watermark: dict[int, int] = {} if recorded is None else dict(recorded.watermark)
         """By incarnation the serial of its oldest round that was neither delivered nor discarded."""
         self._deliveries: dict[Any, _Delivery] = {}
         """By take, in their order: the oldest that is not known for good, and all that came after it."""
 
     # Deliveries
 
-    def settle(
+    def commit(
         self, contributions: Iterable[Contribution], serial: int, take: TakeKey | None, *, is_final: bool
     ) -> None:
         """Count the gradients of a round as delivered by a take, or with None as discarded."""
@@ -83,7 +83,7 @@ class Ground:
             if marks.highest - sequence <= WINDOW:
                 self.marks[worker] = marks.judged(sequence, ApplyStatus.ACCEPTED)
 
-    def unsettle(self, take: TakeKey) -> bool:
+    def revert(self, take: TakeKey) -> bool:
         """Count a take as not delivered after all; False if it is too late for that."""
         taken_back = self._deliveries.get(take)
         if taken_back is None or taken_back.is_final:
@@ -100,7 +100,7 @@ class Ground:
         self._trim()
         return True
 
-    def finish(self, take: TakeKey) -> None:
+    def finalize(self, take: TakeKey) -> None:
         """Note that a take that was delivered will not be taken back."""
         if take in self._deliveries:
             self._deliveries[take].is_final = True
@@ -108,7 +108,7 @@ class Ground:
 
     def _trim(self) -> None:
         for i, delivery in enumerate(reversed(self._deliveries.values())):
-            delivery.is_final = delivery.is_final or i >= _MAX_UNSETTLED
+            delivery.is_final = delivery.is_final or i >= _MAX_REVERTIBLE
         for key, delivery in list(self._deliveries.items()):
             if not (delivery.is_final and delivery.is_recorded):
                 return
@@ -129,18 +129,18 @@ class Ground:
 
     # What is known for good
 
-    def known(self, worker: Worker) -> Marks | None:
+    def final_marks(self, worker: Worker) -> Marks | None:
         """Return the marks of those gradients of a worker that have been delivered or discarded for good."""
         for delivery in self._deliveries.values():
             if worker in delivery.before:
                 return delivery.before[worker]
         return self.marks.get(worker)
 
-    def known_serial(self, serial: int) -> int:
+    def final_watermark(self, serial: int) -> int:
         """Return the serial of the oldest round not known to be delivered, given that of the oldest in the round."""
         return min([serial, *[delivery.serial for delivery in self._deliveries.values()]])
 
-    def unknown_of(self, worker: Worker) -> dict[int, int]:
+    def provisional_of(self, worker: Worker) -> dict[int, int]:
         """Return the sequences of a worker that were delivered, but not for good, with the serials of their rounds."""
         return {
             sequence: delivery.serial
@@ -151,23 +151,23 @@ class Ground:
 
     # Records
 
-    def look(self, host: RoundHost, keeper: Handle) -> None:
+    def capture(self, host: RoundHost, keeper: Handle) -> None:
         """Note the steps and the members of a round; its step goes back to that of the oldest round not delivered."""
         snapshot = host.round.snapshot(keeper)
         self._step = min((batch.step for batch in snapshot.undelivered), default=snapshot.step)
         self._published, self._members = snapshot.published_step, snapshot.members
-        self.settled.pop(self.incarnation, None)
-        self.settled[self.incarnation] = host.round.oldest_serial
-        while len(self.settled) > _MAX_ENDED:
-            del self.settled[next(iter(self.settled))]
+        self.watermark.pop(self.incarnation, None)
+        self.watermark[self.incarnation] = host.round.oldest_serial
+        while len(self.watermark) > _MAX_ENDED:
+            del self.watermark[next(iter(self.watermark))]
 
-    def record(self) -> tuple[Recorded, list[Any]]:
+    def record(self) -> tuple[RollbackPoint, list[Any]]:
         """Return what the shards are to keep, and what to tell `recorded` once one of them does.
 
         It is all of it, as what is sent may arrive in another order.
         """
         self._version += 1
-        recorded = Recorded(
+        recorded = RollbackPoint(
             self.incarnation,
             self._version,
             self._step,
@@ -175,11 +175,11 @@ class Ground:
             dict(self.marks),
             dict(self._members),
             tuple(self._delivered),
-            dict(self.settled),
+            dict(self.watermark),
         )
         return recorded, [delivery for delivery in self._deliveries.values() if not delivery.is_recorded]
 
-    def recorded(self, deliveries: Iterable[Any]) -> None:
+    def mark_recorded(self, deliveries: Iterable[Any]) -> None:
         """Note that these outlive the coordinator."""
         for delivery in deliveries:
             delivery.is_recorded = True

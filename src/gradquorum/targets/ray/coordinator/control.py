@@ -11,65 +11,65 @@ from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import Deadline
 from gradquorum.targets.ray.coordinator.committed import offered_in
 from gradquorum.targets.ray.coordinator.leases import Leases
-from gradquorum.targets.ray.coordinator.recovery import Incarnations
+from gradquorum.targets.ray.coordinator.recovery import Recovery
 from gradquorum.targets.ray.coordinator.sessions import Session
-from gradquorum.targets.ray.protocol.messages import Standing, Void
+from gradquorum.targets.ray.protocol.messages import Void, WorkerProgress
 
 
-class Answers:
+class ControlHandler:
     """All is the round's own. Nothing here changes after `__init__`."""
 
-    def __init__(self, life: Incarnations, leases: Leases) -> None:
-        self._life = life
+    def __init__(self, recovery: Recovery, leases: Leases) -> None:
+        self._recovery = recovery
         self._leases = leases
 
     async def run(self, handle: Handle, operation: Operation[Any]) -> Any:
         """Run a control operation. Two of them also concern the rollback point."""
         if isinstance(operation, LastSequence):
-            return await self._standing(handle, operation.worker)
-        round_ = self._life.host.round
+            return await self._progress(handle, operation.worker)
+        round_ = self._recovery.host.round
         if isinstance(operation, Discard):
             snapshot, serial = round_.snapshot(handle), round_.serial
             result = operation.run(round_, handle)
-            self._life.ground.settle([*snapshot.log, *snapshot.deferred], serial, None, is_final=True)
+            self._recovery.committed.commit([*snapshot.log, *snapshot.deferred], serial, None, is_final=True)
         else:
             result = operation.run(round_, handle)
-        return result if not operation.mutates or await self._life.record() else self._life.void()
+        return result if not operation.mutates or await self._recovery.record() else self._recovery.void()
 
     async def wait_published(self, handle: Handle, step: int, timeout: float | None) -> Any:
-        publication = self._life.host.round.publication
+        publication = self._recovery.host.round.publication
         if timeout == 0 or publication.step >= step:
             return publication.wait(handle, step, Deadline(0.0))
-        return await self._life.in_thread(publication.wait, handle, step, Deadline(timeout))
+        return await self._recovery.in_thread(publication.wait, handle, step, Deadline(timeout))
 
     async def join_worker(self, session: Session, handle: Handle, worker: Worker) -> bool:
-        self._life.host.round.join(handle, worker)
+        self._recovery.host.round.join(handle, worker)
         return self._leases.join(session, worker)
 
     async def watch_worker(self, handle: Handle, worker: Worker, call: list[Any]) -> None:
-        self._life.host.round.join(handle, worker)
+        self._recovery.host.round.join(handle, worker)
         self._leases.watch(worker, call[0])
 
-    async def _standing(self, handle: Handle, worker: Worker) -> Standing | Void:
-        round_ = self._life.host.round
+    async def _progress(self, handle: Handle, worker: Worker) -> WorkerProgress | Void:
+        round_ = self._recovery.host.round
         sequence, snapshot = round_.last_sequence(handle, worker), round_.snapshot(handle)
-        undelivered = self._life.ground.unknown_of(worker)
+        undelivered = self._recovery.committed.provisional_of(worker)
         rounds = [(batch.serial, batch.contributions) for batch in snapshot.undelivered]
         for serial, contributions in (*rounds, (round_.serial, snapshot.log), (round_.serial + 1, snapshot.deferred)):
             undelivered.update({found: serial for who, found in offered_in(contributions) if who == worker})
-        standing = Standing(sequence, undelivered, self._life.incarnation)
-        saving = self._life.saving
-        return standing if saving is None or await saving.settle() else self._life.void()
+        progress = WorkerProgress(sequence, undelivered, self._recovery.incarnation)
+        writer = self._recovery.writer
+        return progress if writer is None or await writer.wait_for_write() else self._recovery.void()
 
     async def state(self, handle: Handle) -> Any:
-        return await self._life.in_thread(self._life.host.state, handle)
+        return await self._recovery.in_thread(self._recovery.host.state, handle)
 
     async def load_state(self, handle: Handle, state: Mapping[str, Any]) -> Void | None:
-        incarnation = self._life.incarnation
-        await self._life.in_thread(self._life.host.load_state, handle, state)
-        if incarnation != self._life.incarnation:
-            return self._life.void()
-        self._life.ground.adopt(self._life.host.round.snapshot(handle))
-        is_recorded = await self._life.record()
-        is_kept = self._life.disk is not None or incarnation == self._life.incarnation
-        return None if is_recorded and is_kept else self._life.void()
+        incarnation = self._recovery.incarnation
+        await self._recovery.in_thread(self._recovery.host.load_state, handle, state)
+        if incarnation != self._recovery.incarnation:
+            return self._recovery.void()
+        self._recovery.committed.adopt(self._recovery.host.round.snapshot(handle))
+        is_recorded = await self._recovery.record()
+        is_kept = self._recovery.checkpoint is not None or incarnation == self._recovery.incarnation
+        return None if is_recorded and is_kept else self._recovery.void()

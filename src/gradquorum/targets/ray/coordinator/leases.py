@@ -6,15 +6,15 @@ import asyncio
 from typing import Any
 
 from gradquorum.core.rounds.membership import Worker
-from gradquorum.targets.ray.coordinator.recovery import Incarnations
+from gradquorum.targets.ray.coordinator.recovery import Recovery
 from gradquorum.targets.ray.coordinator.sessions import Session
 
 
 class Leases:
     """Lets workers leave with what kept them. Only the coordinator's event loop calls this."""
 
-    def __init__(self, life: Incarnations) -> None:
-        self._life = life
+    def __init__(self, recovery: Recovery) -> None:
+        self._recovery = recovery
         self._sessions: dict[Worker, set[bytes]] = {}
         """The sessions over which each worker has joined: it leaves when the last of them ends."""
         self._watches: set[asyncio.Future[None]] = set()
@@ -33,13 +33,13 @@ class Leases:
             sessions.discard(session.token)
             if not sessions:
                 self._sessions.pop(worker, None)
-                self._life.host.round.leave(worker)
+                self._recovery.host.round.leave(worker)
 
     def end(self, worker: Worker) -> None:
         """Let a worker leave, whatever other sessions it had joined over."""
-        self._life.forget_worker(worker)
+        self._recovery.forget_worker(worker)
         self._sessions.pop(worker, None)
-        self._life.host.round.leave(worker)
+        self._recovery.host.round.leave(worker)
 
     def watch(self, worker: Worker, call: Any) -> None:
         """Let a worker leave when a call ends, with its error, if it has one."""
@@ -54,7 +54,7 @@ class Leases:
         except Exception as error:
             cause = getattr(error, "cause", None) or error
             why = f"raised {type(cause).__name__}: {cause}"
-        await self._life.ready()
-        self._life.forget_worker(worker)
+        await self._recovery.ready()
+        self._recovery.forget_worker(worker)
         self._sessions.pop(worker, None)
-        self._life.host.round.leave(worker, why)
+        self._recovery.host.round.leave(worker, why)

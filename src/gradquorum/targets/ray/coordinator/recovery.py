@@ -18,8 +18,8 @@ from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import monotonic
 from gradquorum.targets.ray.cluster import was_restarted
-from gradquorum.targets.ray.coordinator.checkpoints import Disk, Saving
-from gradquorum.targets.ray.coordinator.committed import Ground
+from gradquorum.targets.ray.coordinator.checkpoints import CheckpointFile, CheckpointWriter
+from gradquorum.targets.ray.coordinator.committed import CommittedState
 from gradquorum.targets.ray.coordinator.reducers import RemoteCompactor, RemoteReducer, Shards
 from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.protocol.messages import Key, Void
@@ -30,13 +30,13 @@ _LOCK_SECONDS, _NEW_LOCK_SECONDS = 120.0, 5.0
 
 On NFS the locks of a node that died last for its lease, by default 90 s.
 """
-_RETURN_SECONDS = 60.0
+_RECONNECT_SECONDS = 60.0
 """How long after the coordinator was restarted a process may come back to it, at the latest with its next call."""
 
 _logger = logging.getLogger("gradquorum")
 
 
-class Incarnations:
+class Recovery:
     """The round as it lives now. Only the coordinator's event loop calls this; what is public here changes with it."""
 
     def __init__(
@@ -46,20 +46,20 @@ class Incarnations:
         bounds: tuple[int, ...] | None,
         threads: Executor,
         sessions: Mapping[bytes, Session],
-        disk: Disk | None,
+        checkpoint: CheckpointFile | None,
     ) -> None:
         self._spec = spec
         self._actors = actors
         self._bounds = bounds
         self._threads = threads
         self._sessions = sessions
-        self.disk = disk
+        self.checkpoint = checkpoint
         """Where the round is kept beyond all actors, if it is."""
-        self.saving: Saving | None = None
+        self.writer: CheckpointWriter | None = None
         """What saves this incarnation, if it is kept."""
         self._beginning: asyncio.Future[None] | None = None
         self._watches: list[asyncio.Future[None]] = []
-        self._told: set[asyncio.Future[Any]] = set()
+        self._tasks: set[asyncio.Future[Any]] = set()
         self._unneeded: dict[int, list[Key]] = {}
         """By shard: what it is to let go of when it has answered."""
         self._freeing: set[int] = set()
@@ -69,12 +69,12 @@ class Incarnations:
         self._must_begin_again = False
         """Whether a shard has died while an incarnation was beginning, which then begins again."""
         self._has_begun = False
-        self._known_at = 0.0
+        self._reconnected_by = 0.0
         """When those who are there will have come back to us."""
         self.is_lost = False
         """Whether there is nothing to begin from."""
         self.incarnation = 0
-        self.ground: Ground
+        self.committed: CommittedState
         self.shards: Shards
         self.host: RoundHost
         self.keeper: Handle
@@ -87,7 +87,7 @@ class Incarnations:
             UnavailableError: it was there, and does not come back in so many seconds.
         """
         if self._beginning is None:
-            self._beginning = asyncio.ensure_future(self._first())
+            self._beginning = asyncio.ensure_future(self._begin_first())
         until = None if timeout is None or not self._has_begun else monotonic() + timeout
         while not self._beginning.done():
             left = None if until is None else until - monotonic()
@@ -96,43 +96,43 @@ class Incarnations:
             await asyncio.wait([self._beginning], timeout=left)
         self._beginning.result()
 
-    async def _first(self) -> None:
+    async def _begin_first(self) -> None:
         """Begin the first incarnation, or the first after the coordinator was restarted."""
-        found = await self._all("recall")
+        found = await self._call_all("rollback_point")
         known = [recorded for recorded in found if recorded is not None]
         if known:
-            self._known_at = monotonic() + _RETURN_SECONDS
-        if not known and self.disk is None and was_restarted():
+            self._reconnected_by = monotonic() + _RECONNECT_SECONDS
+        if not known and self.checkpoint is None and was_restarted():
             self.is_lost = True  # to begin from nothing would let what was delivered count again
             raise UnavailableError(
                 "the coordinator and all shards have died together, and with them the marks of what was delivered; "
                 "make a new accumulator or group of that name to go on"
             )
         try:
-            await self._begin(Ground(max(known, key=lambda recorded: recorded[:2], default=None)))
+            await self._begin(CommittedState(max(known, key=lambda recorded: recorded[:2], default=None)))
         except Exception:
             self.is_lost = True  # its file does not fit, or cannot be read: whoever comes next begins anew
             raise
 
-    def end(self, reason: str) -> None:
+    def roll_back(self, reason: str) -> None:
         """Declare the open round void and begin the next incarnation."""
         if self._beginning is None or not self._beginning.done():
             self._must_begin_again = True
             return
         _logger.warning("the open round is void: %s", reason)
         self.reason = reason
-        self.ground.look(self.host, self.keeper)
+        self.committed.capture(self.host, self.keeper)
         self.incarnation += 1
-        self._beginning = asyncio.ensure_future(self._begin(self.ground))
+        self._beginning = asyncio.ensure_future(self._begin(self.committed))
         self.host.round.close(self.keeper, for_all=True)  # who waits hears that its incarnation is over
 
     @property
-    def is_young(self) -> bool:
+    def was_just_restarted(self) -> bool:
         """Whether the coordinator was restarted so lately that processes may not have heard of it."""
-        return monotonic() < self._known_at
+        return monotonic() < self._reconnected_by
 
     @property
-    def is_awaited(self) -> bool:
+    def has_undelivered(self) -> bool:
         """Whether a round has been detached that has not arrived yet."""
         return self._has_begun and self.host.round.oldest_serial < self.host.round.serial
 
@@ -141,18 +141,18 @@ class Incarnations:
         for watch in self._watches:
             watch.cancel()
 
-    async def _begin(self, ground: Ground) -> None:
+    async def _begin(self, committed: CommittedState) -> None:
         loop = asyncio.get_running_loop()
 
         def wait(calls: Sequence[Any]) -> list[Any]:
             return asyncio.run_coroutine_threadsafe(_gather(calls), loop).result()
 
-        self.ground = ground
+        self.committed = committed
         while True:
             # By the clock, so that no two are the same even if nobody is left who knows of the one before.
-            ground.incarnation = self.incarnation = max(self.incarnation, ground.incarnation + 1, time.time_ns())
+            committed.incarnation = self.incarnation = max(self.incarnation, committed.incarnation + 1, time.time_ns())
             self._watch_all()  # before they begin: else one that dies at once would be missed
-            await self._all("begin", ground.record()[0])
+            await self._call_all("begin", committed.record()[0])
             self.shards = Shards(self._actors, self.incarnation, self._bounds, wait)
             reducers = [RemoteReducer(self._spec, member, self.shards) for member in range(len(self._spec.members))]
             compactor = RemoteCompactor(self._spec, reducers, self.shards, self._threads)
@@ -160,8 +160,8 @@ class Incarnations:
             keeper = self.host.round.open()
             assert keeper is not None
             self.keeper = keeper
-            if self.disk is not None:
-                self.saving = Saving(self.disk, self._threads, self.host, reducers, keeper, ground)
+            if self.checkpoint is not None:
+                self.writer = CheckpointWriter(self.checkpoint, self._threads, self.host, reducers, keeper, committed)
             try:
                 restored = await self._restored()
             except UnavailableError as error:  # a shard has died; begin again with the next one
@@ -170,10 +170,10 @@ class Incarnations:
                 continue
             if not self._must_begin_again:
                 break
-        ground.begin()
+        committed.begin()
         self._has_begun = True
         if not restored:
-            snapshot = ground.snapshot(len(self._spec.members))
+            snapshot = committed.snapshot(len(self._spec.members))
             self.host.round.restore(keeper, snapshot, snapshot.members)
         for session in self._sessions.values():
             session.takes.clear()
@@ -186,13 +186,13 @@ class Incarnations:
 
     async def _restored(self) -> bool:
         """Put what was saved in the place of a new round; False if nothing was, or is."""
-        if self.disk is None:
+        if self.checkpoint is None:
             return False
         loop = asyncio.get_running_loop()
         patience = _LOCK_SECONDS if was_restarted() else _NEW_LOCK_SECONDS
         try:
-            async with self.disk.turn:  # after the last write of the incarnation before this one
-                loaded = await loop.run_in_executor(self._threads, self.disk.load, patience)
+            async with self.checkpoint.io_lock:  # after the last write of the incarnation before this one
+                loaded = await loop.run_in_executor(self._threads, self.checkpoint.load, patience)
         except OSError as error:
             raise GradQuorumError(f"folder: the round's file cannot be used: {error}") from error
         if loaded is None:
@@ -200,7 +200,7 @@ class Incarnations:
         state, delivered = loaded
         restore = functools.partial(self.host.load_state, self.keeper, state, rejoin=True)
         await loop.run_in_executor(self._threads, restore)
-        self.ground.load_delivered(delivered)
+        self.committed.load_delivered(delivered)
         return True
 
     async def save(self) -> bool:
@@ -212,9 +212,9 @@ class Incarnations:
         Raises:
             UnavailableError: it could not be saved.
         """
-        return self.saving is None or await self.saving.save()
+        return self.writer is None or await self.writer.save()
 
-    async def _all(self, method: str, *arguments: Any) -> list[Any]:
+    async def _call_all(self, method: str, *arguments: Any) -> list[Any]:
         """Make a call to all shards, again and again to those that are being restarted."""
         return list(await asyncio.gather(*[self._call_with_retry(actor, method, *arguments) for actor in self._actors]))
 
@@ -236,18 +236,18 @@ class Incarnations:
         from ray.exceptions import RayError
 
         try:
-            await actor.live.remote()
+            await actor.keepalive.remote()
         except RayError as error:
-            self.end(f"shard {index} has died ({type(error).__name__})")
+            self.roll_back(f"shard {index} has died ({type(error).__name__})")
 
     async def check(self) -> None:
         """Ask the shards whether they are those that have begun, as somebody could not work with them."""
-        calls = [actor.recall.remote() for actor in self._actors]
+        calls = [actor.rollback_point.remote() for actor in self._actors]
         incarnation = self.incarnation
-        answers = await asyncio.gather(*[_answer(call) for call in calls], return_exceptions=True)
+        answers = await asyncio.gather(*[_awaited(call) for call in calls], return_exceptions=True)
         if any(getattr(answer, "incarnation", None) != incarnation for answer in answers):
             if incarnation == self.incarnation:
-                self.end("a shard has died or was restarted")
+                self.roll_back("a shard has died or was restarted")
             await self.ready()
 
     async def record(self) -> bool:
@@ -257,22 +257,22 @@ class Incarnations:
         """
         if self.keeper.closed:
             return True
-        ground = self.ground
-        ground.look(self.host, self.keeper)
-        recorded, deliveries = ground.record()
-        if self.disk is not None:
+        committed = self.committed
+        committed.capture(self.host, self.keeper)
+        recorded, deliveries = committed.record()
+        if self.checkpoint is not None:
             is_saved = await self.save()
             if is_saved:
-                ground.recorded(deliveries)
+                committed.mark_recorded(deliveries)
             return is_saved
         calls = [actor.record.remote(recorded) for actor in self._actors]
-        answers = await asyncio.gather(*[_answer(call) for call in calls], return_exceptions=True)
+        answers = await asyncio.gather(*[_awaited(call) for call in calls], return_exceptions=True)
         if any(type(answer) is Void or isinstance(answer, BaseException) for answer in answers):
             if recorded.incarnation == self.incarnation:
-                self.end("a shard has died or was restarted")
+                self.roll_back("a shard has died or was restarted")
             await self.ready()  # to begin is to record, too
         else:
-            ground.recorded(deliveries)
+            committed.mark_recorded(deliveries)
         return True
 
     # For calls
@@ -306,14 +306,14 @@ class Incarnations:
                 self._unneeded.setdefault(shard, []).append(key)
         for shard in set(self._unneeded) - self._freeing:
             self._freeing.add(shard)
-            self._tell(self._free(shard, self._actors[shard].free.remote(self._unneeded.pop(shard))))
+            self._spawn(self._free(shard, self._actors[shard].free.remote(self._unneeded.pop(shard))))
 
     async def _free(self, shard: int, call: Any) -> None:
         """Wait until a shard has let go of some keys; what comes up meanwhile goes together."""
         try:
-            await _ignored(call)
+            await _ignore_death(call)
             while keys := self._unneeded.pop(shard, None):
-                await _ignored(self._actors[shard].free.remote(keys))
+                await _ignore_death(self._actors[shard].free.remote(keys))
         finally:
             self._freeing.discard(shard)
 
@@ -324,22 +324,22 @@ class Incarnations:
 
     def forget_session(self, token: bytes) -> None:
         """Have the shards let go of what a process that has ended had not offered."""
-        kept = [key for key in self.shards.leases if key[0] == token]
+        kept = [key for key in self.shards.pins if key[0] == token]
         for actor in self._actors:
-            self._tell(_ignored(actor.end_session.remote(token, kept)))
+            self._spawn(_ignore_death(actor.end_session.remote(token, kept)))
 
-    def _tell(self, call: Coroutine[Any, Any, None]) -> None:
+    def _spawn(self, call: Coroutine[Any, Any, None]) -> None:
         """Let a call be made without waiting for it."""
-        told = asyncio.ensure_future(call)
-        self._told.add(told)
-        told.add_done_callback(self._told.discard)
+        task = asyncio.ensure_future(call)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
 
-async def _answer(call: Any) -> Any:
+async def _awaited(call: Any) -> Any:
     return await call
 
 
-async def _ignored(call: Any) -> None:
+async def _ignore_death(call: Any) -> None:
     from ray.exceptions import RayActorError
 
     with contextlib.suppress(RayActorError):  # then it holds nothing any more
@@ -347,4 +347,4 @@ async def _ignored(call: Any) -> None:
 
 
 async def _gather(calls: Sequence[Any]) -> list[Any]:
-    return list(await asyncio.gather(*[_answer(call) for call in calls]))
+    return list(await asyncio.gather(*[_awaited(call) for call in calls]))

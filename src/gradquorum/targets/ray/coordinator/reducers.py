@@ -30,7 +30,7 @@ from gradquorum.targets.ray.protocol.sharding import dense_shard
 _logger = logging.getLogger("gradquorum")
 
 
-class Lease:
+class Pin:
     """Keeps what the shards hold under a key: they are told to let go of it when nothing refers to this any more."""
 
     __slots__ = ("__weakref__", "key")
@@ -43,7 +43,7 @@ class Lease:
 class RemoteBlock:
     """Where the rows of one member of one gradient are, or those of a merged prefix of a log."""
 
-    __slots__ = ("entry", "finite", "lease", "num_bytes", "offered", "row_shape")
+    __slots__ = ("entry", "finite", "num_bytes", "offered", "pin", "row_shape")
 
     lent = False
 
@@ -51,7 +51,7 @@ class RemoteBlock:
         self,
         entry: Entry,
         num_bytes: int,
-        lease: Lease | None,
+        pin: Pin | None,
         row_shape: tuple[int, ...] | None,
         offered: tuple[tuple[Worker, int], ...] = (),
         *,
@@ -59,7 +59,7 @@ class RemoteBlock:
     ) -> None:
         self.entry = entry
         self.num_bytes = num_bytes
-        self.lease = lease
+        self.pin = pin
         self.row_shape = row_shape
         self.offered = offered
         """Worker and sequence of the gradients that have one."""
@@ -82,18 +82,18 @@ class Shards:
         self.bounds = bounds
         self.freed: deque[tuple[Key, tuple[int, ...]]] = deque()
         """Keys that nobody refers to any more. Appended to by finalizers, in any thread."""
-        self.leases: weakref.WeakValueDictionary[Key, Lease] = weakref.WeakValueDictionary()
+        self.pins: weakref.WeakValueDictionary[Key, Pin] = weakref.WeakValueDictionary()
         """Of all that has been offered and is referred to."""
         self._wait = wait
         self._numbers = itertools.count(incarnation)  # no number of an incarnation before
 
-    def offered(self, key: Key, shards: tuple[int, ...]) -> Lease:
+    def offered(self, key: Key, shards: tuple[int, ...]) -> Pin:
         """Return what keeps a key that has just been offered."""
-        lease = self.leases[key] = Lease(key, shards, self.freed)
-        return lease
+        pin = self.pins[key] = Pin(key, shards, self.freed)
+        return pin
 
     @property
-    def everyone(self) -> tuple[int, ...]:
+    def indices(self) -> tuple[int, ...]:
         """The indices of all shards."""
         return tuple(range(len(self.actors)))
 
@@ -108,7 +108,7 @@ class Shards:
             UnavailableError: one has died, or has been restarted.
             GradQuorumError: what one of them answered.
         """
-        return self.call_some(self.everyone, method, *arguments)
+        return self.call_some(self.indices, method, *arguments)
 
     def call_some(self, shards: Sequence[int], method: str, *arguments: Any) -> list[Any]:
         """Do the same with some shards, by index."""
@@ -149,7 +149,7 @@ class RemoteReducer:
         return RemoteBlock(
             Entry(content.key, weight, content.shards),
             content.num_bytes,
-            self._shards.leases.get(content.key),
+            self._shards.pins.get(content.key),
             content.row_shape,
             content.offered,
             finite=content.finite,
@@ -164,11 +164,11 @@ class RemoteReducer:
         shape = next((block.row_shape for block in blocks if block.row_shape is not None), ())
         return self.merge(blocks, shape, len(blocks))
 
-    def compacted(self, blocks: Sequence[RemoteBlock], lease: Lease, num_bytes: int) -> RemoteBlock:
+    def compacted(self, blocks: Sequence[RemoteBlock], pin: Pin, num_bytes: int) -> RemoteBlock:
         """Note where the shards hold what blocks come to, under the key of a lease."""
         offered = tuple(itertools.chain.from_iterable(block.offered for block in blocks))
         where = None if self._is_sparse else (self._home,)
-        return RemoteBlock(Entry(lease.key, 1.0, where), num_bytes, lease, self.log(blocks).shape, offered)
+        return RemoteBlock(Entry(pin.key, 1.0, where), num_bytes, pin, self.log(blocks).shape, offered)
 
     def export_block(self, block: RemoteBlock) -> SparseParts | DenseParts:
         """Fetch what a block holds. Waits."""
@@ -179,8 +179,8 @@ class RemoteReducer:
     def import_block(self, parts: SparseParts | DenseParts, num_gradients: int) -> RemoteBlock:
         """Have the shards hold a block of that content. Waits."""
         shards, key = self._shards, self._shards.new_key()
-        lease = Lease(key, shards.everyone, shards.freed)
-        where = shards.everyone if isinstance(parts, SparseParts) else (self._home,)
+        pin = Pin(key, shards.indices, shards.freed)
+        where = shards.indices if isinstance(parts, SparseParts) else (self._home,)
         each = _split(parts, shards) if isinstance(parts, SparseParts) else [parts]
         answers = shards.answers(
             [
@@ -189,7 +189,7 @@ class RemoteReducer:
             ]
         )
         num_bytes = sum(num_bytes for (num_bytes,) in answers)
-        return RemoteBlock(Entry(key, parts.weight, where), num_bytes, lease, None)
+        return RemoteBlock(Entry(key, parts.weight, where), num_bytes, pin, None)
 
 
 def compacted(
@@ -197,9 +197,9 @@ def compacted(
 ) -> tuple[tuple[RemoteBlock, ...] | None, int]:
     """Do what `Compactor._merged_logs` does, in one call to all shards if they are of one mind. Waits."""
     key = shards.new_key()
-    lease = Lease(key, shards.everyone, shards.freed)
+    pin = Pin(key, shards.indices, shards.freed)
     plans = pack_plans([reducer.log(log) for reducer, log in zip(reducers, logs, strict=True)])
-    answers = dict(zip(shards.everyone, shards.call("compact", plans, key, growth), strict=True))
+    answers = dict(zip(shards.indices, shards.call("compact", plans, key, growth), strict=True))
     distinct = sum(distinct for distinct, _ in answers.values())
     if num_bytes <= growth * distinct:
         return None, distinct  # what some may hold is freed with the lease
@@ -207,7 +207,7 @@ def compacted(
     answers |= zip(others, shards.call_some(others, "compact", plans, key, None), strict=True)
     by_member = [sum(sizes) for sizes in zip(*[sizes for _, sizes in answers.values()], strict=True)]
     blocks = zip(reducers, logs, by_member, strict=True)
-    return tuple([reducer.compacted(log, lease, size) for reducer, log, size in blocks]), distinct
+    return tuple([reducer.compacted(log, pin, size) for reducer, log, size in blocks]), distinct
 
 
 def _split(parts: SparseParts, shards: Shards) -> list[SparseParts]:

@@ -10,7 +10,7 @@ from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.waiters import Handle, Ticket
 from gradquorum.core.system.clock import Deadline
 
-_MAX_GIVEN_UP = 1024
+_MAX_CANCELLED = 1024
 
 
 class Take:
@@ -29,14 +29,14 @@ class Take:
 
 
 class Session:
-    """One process. It lives as long as a call of the process to `stay` is pending. Only the event loop touches it."""
+    """A client process, alive while its `keepalive` call is pending. Only the event loop touches it."""
 
     def __init__(self, token: bytes) -> None:
         self.token = token
         self.handles: dict[int, Handle] = {}
         self.takes: dict[int, Take] = {}
-        self.given_up: deque[int] = deque(maxlen=_MAX_GIVEN_UP)
-        """Numbers of takes and gradients that were given up and are not here: Ray may let that overtake them."""
+        self.cancelled: deque[int] = deque(maxlen=_MAX_CANCELLED)
+        """Numbers of takes and gradients that were cancelled before they arrived: Ray may reorder calls."""
         self.waiting: dict[int, Deadline] = {}
         """How long the gradients that may wait for room do so, by the number of their key."""
         self.workers: set[Worker] = set()

@@ -10,7 +10,7 @@ from typing import Any
 from gradquorum.core.rounds.waiters import Handle, Ticket
 from gradquorum.core.system.clock import Deadline
 from gradquorum.targets.futures import reclaim_abandoned
-from gradquorum.targets.ray.coordinator.recovery import Incarnations
+from gradquorum.targets.ray.coordinator.recovery import Recovery
 from gradquorum.targets.ray.coordinator.sessions import Session, Take
 from gradquorum.targets.ray.protocol.messages import Detached, Void
 
@@ -18,8 +18,8 @@ from gradquorum.targets.ray.protocol.messages import Detached, Void
 class TakeQueue:
     """Takes by session and number. Only the coordinator's event loop calls this."""
 
-    def __init__(self, life: Incarnations, sessions: Mapping[bytes, Session]) -> None:
-        self._life = life
+    def __init__(self, recovery: Recovery, sessions: Mapping[bytes, Session]) -> None:
+        self._recovery = recovery
         self._sessions = sessions
 
     def enqueue(
@@ -32,9 +32,9 @@ class TakeQueue:
         exact: bool,
     ) -> None:
         """Put a take in the queue, unless it is there, as a call was lost, or has been given up already."""
-        if take in session.takes or take in session.given_up:
+        if take in session.takes or take in session.cancelled:
             return
-        self._finish(session)
+        self._finalize(session)
         loop, decided = asyncio.get_running_loop(), asyncio.Event()
         ticket = Ticket(
             handle,
@@ -42,26 +42,26 @@ class TakeQueue:
             exact=exact,
             wake=functools.partial(loop.call_soon_threadsafe, decided.set),
         )
-        self._life.host.round.enqueue(ticket)
-        session.takes[take] = Take(ticket, decided, Deadline(timeout), self._life.incarnation)
+        self._recovery.host.round.enqueue(ticket)
+        session.takes[take] = Take(ticket, decided, Deadline(timeout), self._recovery.incarnation)
 
     async def wait(self, token: bytes, number: int) -> Any:
         """Wait for a take that is in the queue; None if it is withdrawn or given up."""
         session = self._sessions.get(token)
         take = None if session is None else session.takes.get(number)
-        if session is not None and take is None and number in session.given_up:
+        if session is not None and take is None and number in session.cancelled:
             return None  # by void it would be put in the queue again, and again
         if session is None or take is None:
-            return Void(self._life.reason, began=True)
-        host, ticket = self._life.host, take.ticket
+            return Void(self._recovery.reason, began=True)
+        host, ticket = self._recovery.host, take.ticket
         while not ticket.decided and not take.withdrawn:
             try:
                 left = None if take.deadline.timeout is None else take.deadline.left()
                 await asyncio.wait_for(take.decided.wait(), left)
             except TimeoutError:
                 host.round.expire(ticket)
-        if take.incarnation != self._life.incarnation:
-            return Void(self._life.reason, began=True)
+        if take.incarnation != self._recovery.incarnation:
+            return Void(self._recovery.reason, began=True)
         if take.withdrawn:
             session.takes.pop(number, None)
             return None
@@ -80,29 +80,34 @@ class TakeQueue:
         """Take a take out of the queue; False if it has been decided already."""
         session = self._sessions.get(token)
         take = None if session is None else session.takes.get(number)
-        if session is not None and take is None and self._life.disk is not None:
-            if self._life.ground.was_delivered((token, number)):
+        if session is not None and take is None and self._recovery.checkpoint is not None:
+            if self._recovery.committed.was_delivered((token, number)):
                 return False
-            session.given_up.append(number)  # a shard has died: it is about to come into the new queue
+            session.cancelled.append(number)  # a shard has died: it is about to come into the new queue
             return True
-        if take is None or take.incarnation != self._life.incarnation:
+        if take is None or take.incarnation != self._recovery.incarnation:
             return False
-        take.withdrawn = take.withdrawn or self._life.host.round.withdraw(take.ticket)
+        take.withdrawn = take.withdrawn or self._recovery.host.round.withdraw(take.ticket)
         if take.withdrawn:
             take.decided.set()
         return take.withdrawn
 
     async def deliver(self, token: bytes, number: int, final: bool) -> Void | None:
         """Record that a round has arrived. Unless that is final, it can be given back until the next take."""
-        if self._life.ground.was_delivered((token, number)):
+        if self._recovery.committed.was_delivered((token, number)):
             return await self._recorded()  # the call before this one may not have come so far
         session = self._sessions.get(token)
         take = None if session is None else session.takes.get(number)
-        if session is None or take is None or take.incarnation != self._life.incarnation or take.ticket.batch is None:
-            return self._life.void()
+        if (
+            session is None
+            or take is None
+            or take.incarnation != self._recovery.incarnation
+            or take.ticket.batch is None
+        ):
+            return self._recovery.void()
         batch = take.ticket.batch
-        self._life.host.round.deliver(take.ticket)
-        self._life.ground.settle(batch.contributions, batch.serial, (token, number), is_final=final)
+        self._recovery.host.round.deliver(take.ticket)
+        self._recovery.committed.commit(batch.contributions, batch.serial, (token, number), is_final=final)
         take.delivered = True
         if final:
             session.forget_take(number)
@@ -113,19 +118,19 @@ class TakeQueue:
             take.is_answered = True
 
     async def _recorded(self) -> Void | None:
-        return None if await self._life.record() else self._life.void()
+        return None if await self._recovery.record() else self._recovery.void()
 
-    def _finish(self, session: Session) -> None:
+    def _finalize(self, session: Session) -> None:
         """Let go of all rounds of a session that have arrived."""
         for number in session.forget_delivered():
-            self._life.ground.finish((session.token, number))
+            self._recovery.committed.finalize((session.token, number))
 
     def end_session(self, session: Session) -> None:
         """Keep the rounds of a process that has died for the next takes, but for those that had arrived."""
-        self._finish(session)
+        self._finalize(session)
         for take in session.takes.values():
-            if take.incarnation == self._life.incarnation:
-                self._life.host.round.abandoned.append(take.ticket)
+            if take.incarnation == self._recovery.incarnation:
+                self._recovery.host.round.abandoned.append(take.ticket)
 
     async def give_back(self, token: bytes, number: int) -> bool | Void:
         """Keep a round for the next take: it did not arrive, or was lost by who had received it.
@@ -136,13 +141,13 @@ class TakeQueue:
         session = self._sessions.get(token)
         take = None if session is None else session.takes.pop(number, None)
         if session is not None and take is None:
-            session.given_up.append(number)
-        if take is None or take.incarnation != self._life.incarnation:
-            return not self._life.ground.was_delivered((token, number))
-        if take.delivered and not self._life.ground.unsettle((token, number)):
+            session.cancelled.append(number)
+        if take is None or take.incarnation != self._recovery.incarnation:
+            return not self._recovery.committed.was_delivered((token, number))
+        if take.delivered and not self._recovery.committed.revert((token, number)):
             return False
-        self._life.host.round.abandoned.append(take.ticket)
-        reclaim_abandoned(self._life.host.round)
+        self._recovery.host.round.abandoned.append(take.ticket)
+        reclaim_abandoned(self._recovery.host.round)
         take.withdrawn = True
         take.decided.set()
-        return not take.delivered or await self._life.record() or self._life.void()
+        return not take.delivered or await self._recovery.record() or self._recovery.void()

@@ -61,7 +61,7 @@ class _Offer(NamedTuple):
     weight: float
     lend: bool
     timeout: float | None
-    told: list[_PartMetadata]
+    metadata: list[_PartMetadata]
 
 
 class _Judged(NamedTuple):
@@ -73,7 +73,7 @@ class _Judged(NamedTuple):
     num_accumulated: int
     first_status: int | None
     serial: int
-    settled: int
+    watermark: int
     marks: Marks | None
 
 
@@ -102,12 +102,14 @@ def _offer(prepared: Prepared) -> _Offer:
     options = prepared.options
     worker = None if options.worker is None else to_worker(options.worker)
     plain = options.local_step, worker, options.sequence, options.weight, options.lend, options.timeout
-    return _Offer(prepared.number, tuple(prepared.parts), *plain, [_told(told) for told in prepared.told])
+    return _Offer(
+        prepared.number, tuple(prepared.parts), *plain, [_metadata(metadata) for metadata in prepared.metadata]
+    )
 
 
-def _told(told: PartMetadata) -> _PartMetadata:
-    late_error = None if told.late_error is None else to_text(told.late_error)
-    return _PartMetadata(told.shards, told.num_bytes, told.finite, late_error, told.row_shape)
+def _metadata(metadata: PartMetadata) -> _PartMetadata:
+    late_error = None if metadata.late_error is None else to_text(metadata.late_error)
+    return _PartMetadata(metadata.shards, metadata.num_bytes, metadata.finite, late_error, metadata.row_shape)
 
 
 def unpack_offers(session: bytes, data: bytes) -> list[Offer]:
@@ -117,7 +119,7 @@ def unpack_offers(session: bytes, data: bytes) -> list[Offer]:
         key, worker = (session, one.number), None if one.worker is None else from_worker(one.worker)
         offered = () if worker is None or one.sequence is None else ((worker, one.sequence),)
         parts = []
-        for where, num_bytes, finite, late_error, row_shape in one.told:
+        for where, num_bytes, finite, late_error, row_shape in one.metadata:
             content = OfferedContent(key, where, num_bytes, finite, row_shape, offered)
             parts.append(OfferedPart(content, False, None if late_error is None else from_text(late_error), row_shape))
         options = ApplyOptions(one.local_step, worker, one.sequence, one.weight, one.lend, one.timeout)
@@ -131,10 +133,10 @@ def pack_judged(answers: list[Judged | Failure | Void]) -> PackedAnswers:
     for answer in answers:
         if not isinstance(answer, Judged):
             return answers
-        receipt, serial, settled, marks = answer
+        receipt, serial, watermark, marks = answer
         first = None if receipt.first_status is None else _CODES[receipt.first_status]
         judged = _CODES[receipt.status], receipt.step, receipt.lag, receipt.num_accumulated, first
-        packed.append(_Judged(*judged, serial, settled, marks))
+        packed.append(_Judged(*judged, serial, watermark, marks))
     return _encode(packed)
 
 
@@ -143,9 +145,9 @@ def unpack_judged(packed: PackedAnswers) -> list[Any]:
     if not isinstance(packed, bytes):
         return packed
     answers = []
-    for code, step, lag, num_accumulated, first, serial, settled, marks in _decode_judged(packed):
+    for code, step, lag, num_accumulated, first, serial, watermark, marks in _decode_judged(packed):
         receipt = ApplyReceipt(STATUSES[code], step, lag, num_accumulated, None if first is None else STATUSES[first])
-        answers.append(Judged(receipt, serial, settled, marks))
+        answers.append(Judged(receipt, serial, watermark, marks))
     return answers
 
 
@@ -164,12 +166,12 @@ def pack_rows(items: Sequence[tuple[int, Mapping[int, Part]]]) -> tuple[bytes, l
 
     Each item is the number of a gradient, and its parts by member.
     """
-    told, buffers = [], []
+    metadata, buffers = [], []
     for number, parts in items:
         of_gradient = [_Part(member, part.num_rows, part.shape, len(part.buffers)) for member, part in parts.items()]
-        told.append((number, of_gradient))
+        metadata.append((number, of_gradient))
         buffers += [PickleBuffer(buffer) for part in parts.values() for buffer in part.buffers]
-    return _encode(told), buffers
+    return _encode(metadata), buffers
 
 
 def unpack_rows(

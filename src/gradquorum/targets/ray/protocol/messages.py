@@ -58,7 +58,7 @@ class Prepared(NamedTuple):
 
     number: int
     """Of its key."""
-    told: tuple[PartMetadata, ...]
+    metadata: tuple[PartMetadata, ...]
     options: ApplyOptions
     parts: Mapping[int, Mapping[int, Part]]
     """By shard and member."""
@@ -147,13 +147,13 @@ class Judged(NamedTuple):
     receipt: ApplyReceipt
     serial: int
     """Counts the rounds: the one that the gradient was judged for."""
-    settled: int
+    watermark: int
     """That of the oldest round which is not known to be delivered or discarded for good."""
     marks: Marks | None
     """Of those gradients of its worker that have been delivered or discarded for good."""
 
 
-class Standing(NamedTuple):
+class WorkerProgress(NamedTuple):
     """How far a worker has come, for whoever goes on as that worker."""
 
     sequence: int
@@ -163,7 +163,7 @@ class Standing(NamedTuple):
     incarnation: int
 
 
-class Recorded(NamedTuple):
+class RollbackPoint(NamedTuple):
     """What a round goes back to when it is void. Every shard has it, so that it outlives the coordinator."""
 
     incarnation: int
@@ -175,7 +175,7 @@ class Recorded(NamedTuple):
     members: Mapping[Worker, bool]
     delivered: tuple[TakeKey, ...]
     """The last takes that were delivered."""
-    settled: Mapping[int, int]
+    watermark: Mapping[int, int]
     """By incarnation the serial of its oldest round that was neither delivered nor discarded."""
 
 
@@ -186,7 +186,7 @@ class Resumed(NamedTuple):
     reason: str
     marks: Mapping[Worker, Marks]
     """Of the workers asked about: what has been delivered or discarded, or is safe."""
-    settled: int | None
+    watermark: int | None
     """The serial of the oldest round of the incarnation asked about that was neither; None if that is not known."""
     is_durable: bool
     """Whether nothing is ever lost."""

@@ -16,20 +16,20 @@ def dense_shard(member: int, num_shards: int) -> int:
     return member % num_shards
 
 
-def own(array: NDArray[Any], dtype: np.dtype[Any]) -> NDArray[Any]:
+def owned_copy(array: NDArray[Any], dtype: np.dtype[Any]) -> NDArray[Any]:
     """Return a copy of an array of Ray's, which is read only and whose dtype, having travelled, is not NumPy's own."""
     copied = np.empty(array.shape, dtype)
     copied[...] = array
     return copied
 
 
-def join(
+def join_results(
     results: Sequence[tuple[NDArray[np.int64], NDArray[Any], NDArray[np.int64]]], dtype: np.dtype[Any]
 ) -> tuple[NDArray[np.int64], NDArray[Any], NDArray[np.int64]]:
     """Return the results of all shards as one, ascending, in arrays of its own. No id is in two of them."""
     if len(results) == 1:
         indices, values, counts = results[0]
-        return own(indices, _INT64), own(values, dtype), own(counts, _INT64)
+        return owned_copy(indices, _INT64), owned_copy(values, dtype), owned_copy(counts, _INT64)
     together = np.concatenate([indices for indices, _, _ in results])
     order = np.argsort(together, kind="stable")  # merges runs that are ascending already
     place = np.empty(len(order), np.intp)
@@ -41,4 +41,4 @@ def join(
         at = place[begin : begin + len(ids)]
         values[at], counts[at] = rows, touched
         begin += len(ids)
-    return own(together[order], _INT64), values, counts
+    return owned_copy(together[order], _INT64), values, counts
