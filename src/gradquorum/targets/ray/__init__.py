@@ -1,8 +1,12 @@
-"""Rounds on a Ray cluster: a coordinator actor hosts the round, shard actors hold what was offered and merge it.
+"""The Ray target: a coordinator actor hosts the round, and shard actors hold and merge the gradients' rows.
 
-* In the coordinator: coordinator, incarnations, ground, sessions, leases, offers, queue, answers, planning, saving,
-  disk.
-* In the shards: shard.
-* In the processes that use the round: target, client, sending, taking, pipeline, losses.
-* In all: records, wire, and the rest.
+The layers, each importing only from those below it:
+
+* `client`: runs in the workers and the taker.
+* `coordinator`: judges gradients and serves takes by metadata alone, and rolls the round back when an actor dies.
+* `shard`: holds rows and does the arithmetic.
+* `protocol`, `cluster`, `options`: messages, access to Ray, and `gradquorum.ray.Target`.
+
+An *incarnation* is the life of a round between two actor failures. A failure makes the open round *void*: the next
+incarnation starts from the rollback point, or from the checkpoint file if there is one.
 """

@@ -1,4 +1,4 @@
-"""The actors of a round: how they are made, found and named."""
+"""Access to Ray: the connection, and the names and options of our actors."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from gradquorum.core.errors import GradQuorumError, UnavailableError
 
 _PREFIX = "gradquorum:"
 _MAX_CONCURRENCY = 100_000
-"""Takes that wait, and processes that are watched, are pending calls."""
+"""Each waiting take and each client's keepalive is a pending call."""
 ACTOR_OPTIONS = {
     "num_cpus": 0,
     "lifetime": "detached",
@@ -22,7 +22,7 @@ ACTOR_OPTIONS = {
 
 
 def connected_ray() -> Any:
-    """Return Ray, connected as `ray.init` does: to a cluster that it finds, or to one that starts here and now.
+    """Return the `ray` module, after `ray.init` if it is not connected yet.
 
     Raises:
         GradQuorumError: it is not installed.
@@ -41,15 +41,15 @@ def connected_ray() -> Any:
 
 
 def connection(ray: Any) -> tuple[str, str]:
-    """Return what no two connections of this process to Ray share: each new cluster counts its jobs from one."""
+    """Return an id of this process's connection to Ray. The job id alone repeats from cluster to cluster."""
     context = ray.get_runtime_context()
     return context.get_job_id(), context.get_node_id()
 
 
 def was_restarted() -> bool:
-    """Return whether Ray has restarted the actor that asks."""
+    """Return whether Ray has restarted the calling actor."""
     with warnings.catch_warnings():
-        # What we ask for is not deprecated, but itself asks for something that is: every user would be told.
+        # This property is not deprecated, but uses one that is, and every user would see the warning.
         warnings.simplefilter("ignore", DeprecationWarning)
         return bool(connected_ray().get_runtime_context().was_current_actor_reconstructed)
 

@@ -1,4 +1,4 @@
-"""Where on a Ray cluster a round is made, and how: `gradquorum.ray.Target`. Does not import Ray."""
+"""`gradquorum.ray.Target`: the placement and durability of a round on Ray. Does not import Ray."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A shard: an actor that holds what was offered of its ids, and merges it when it is told what and in which order."""
+"""The shard actor: it holds the rows of its ids, and merges them as the coordinator's plans say."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ R = TypeVar("R")
 class Shard:
     """Holds rows by key and member. Ray calls its methods, all in one event loop; merges run in threads beside it.
 
-    It believes the coordinator, which numbers the incarnations: what was put here in one does not survive into the
-    next. Arrays stay where Ray put them, in shared memory, for as long as they are held.
+    The coordinator numbers the incarnations, and no rows survive into the next one. Arrays stay in Ray's shared memory
+    for as long as they are held.
     """
 
     def __init__(self, spec: RoundSpec, index: int, num_shards: int) -> None:
@@ -36,24 +36,24 @@ class Shard:
             for i, member in enumerate(self._specs)
         ]
         self._incarnation = 0
-        """That of the coordinator; 0 until it has told us."""
+        """The coordinator's; 0 until `begin`."""
         self._recorded: RollbackPoint | None = None
         self._held: dict[Key, dict[int, Any]] = {}
         """By key and member: `Rows`, or a block of this engine's that was compacted."""
         self._ended_sessions: set[bytes] = set()
 
-    # The life of a round
+    # Recovery
 
     async def keepalive(self) -> None:
-        """Never return: who waits for this hears when the actor dies."""
+        """Never return: the call fails when the actor dies, which tells the coordinator."""
         await asyncio.Event().wait()
 
     async def rollback_point(self) -> RollbackPoint | None:
-        """Return what the coordinator recorded last."""
+        """Return the latest rollback point that the coordinator has recorded."""
         return self._recorded
 
     async def begin(self, recorded: RollbackPoint) -> None:
-        """Begin an incarnation, with nothing held. One that is older comes too late."""
+        """Begin an incarnation with no rows. A delayed call for an older one is ignored."""
         if recorded.incarnation < self._incarnation:
             return
         self._incarnation = recorded.incarnation
@@ -61,17 +61,17 @@ class Shard:
         self._held.clear()
 
     async def record(self, recorded: RollbackPoint) -> Void | None:
-        """Keep what a void round goes back to."""
+        """Store a rollback point, unless a newer one has overtaken it."""
         if recorded.incarnation != self._incarnation or self._recorded is None:
             return Void("the shard was restarted")
         if recorded.version > self._recorded.version:
             self._recorded = recorded
         return None
 
-    # What is offered
+    # Rows
 
     async def put(self, incarnation: int, session: bytes, rows: bytes, buffers: Sequence[Any]) -> Any:
-        """Hold rows that may be offered from now on; they are as `pack_rows` has packed them."""
+        """Store rows packed by `pack_rows`, ahead of their offer to the coordinator."""
         if incarnation != self._incarnation:
             return Void("a shard was restarted")
         if session in self._ended_sessions:
@@ -80,12 +80,12 @@ class Shard:
         return None
 
     async def free(self, keys: Sequence[Key]) -> None:
-        """Let go of rows that nobody will ask for any more."""
+        """Free rows that are no longer needed."""
         for key in keys:
             self._held.pop(key, None)
 
     async def end_session(self, session: bytes, kept: Sequence[Key]) -> None:
-        """Let go of what a process that has ended had put here, but for what it had offered."""
+        """Free the rows of a process that has ended, except for the `kept` ones, which it had offered."""
         self._ended_sessions.add(session)
         keep = set(kept)
         for key in [key for key in self._held if key[0] == session and key not in keep]:
@@ -94,25 +94,25 @@ class Shard:
     # Arithmetic
 
     async def merge(self, incarnation: int, plans: Sequence[Plan]) -> Any:
-        """Return what the plans come to: for each member a result, None for one that is not here."""
+        """Merge the plans, and return a result for each member; None for a dense member on another shard."""
         return await self._work(incarnation, plans, self._merge)
 
     async def merge_remotely(self, incarnation: int, plans: Sequence[Plan]) -> tuple[Any, Any]:
-        """Do the same in two returns: what went wrong, which is small, and the results, which may stay on this node."""
+        """Like `merge`, with two returns: the error, if any, and the results, which can then stay on this node."""
         results = await self.merge(incarnation, plans)
         return (None, results) if isinstance(results, list) else (results, None)
 
     async def compact(self, incarnation: int, plans: bytes, key: Key, growth: float | None) -> Any:
-        """Hold under a new key what prefixes of the logs of all members come to, if that is worth it.
+        """Merge a prefix of each member's log and store the blocks under a new key, if that saves enough memory.
 
         Args:
             incarnation: of the coordinator.
             plans: one for each member, packed.
             key: new.
-            growth: it is worth it if the prefixes are so many times as large as their distinct rows; None: in any case.
+            growth: compact only if the prefixes exceed their distinct rows by this factor; None: always.
 
         Returns:
-            The bytes of the distinct rows, and for each member those of what is held now; None if it was not worth it.
+            The bytes of the distinct rows, and those of each member's new block (None if nothing was compacted).
         """
 
         def compact(logs: Iterator[tuple[Plan, list[Any]]]) -> tuple[int, list[Any] | None]:
@@ -148,7 +148,7 @@ class Shard:
     async def hold(
         self, incarnation: int, key: Key, member: int, parts: SparseParts | DenseParts, num_gradients: int
     ) -> Any:
-        """Hold a block of that content under a key, and return the bytes that it takes."""
+        """Store a block with that content under a key, and return its size in bytes."""
         if incarnation != self._incarnation:
             return Void("a shard was restarted")
         try:
@@ -161,7 +161,7 @@ class Shard:
     async def _work(
         self, incarnation: int, plans: Sequence[Plan], do: Callable[[Iterator[tuple[Plan, list[Any]]]], R]
     ) -> R | Failure | Void:
-        """Do something with the blocks of each plan in a thread: what they are made of is there until it is done."""
+        """Run `do` on each plan's blocks in a thread. The rows are looked up first, so `free` cannot interfere."""
         if incarnation != self._incarnation:
             return Void("a shard was restarted")
         held = [[self._find(plan.member, entry) for entry in plan.entries] for plan in plans]
@@ -178,13 +178,13 @@ class Shard:
         return await asyncio.get_running_loop().run_in_executor(None, work)
 
     def _find(self, member: int, entry: Entry) -> Any:
-        """Return what is held of an entry, None if it has nothing here."""
+        """Return the rows or the block of an entry, None if this shard has no part of it."""
         if not self._is_mine[member] or (entry.shards is not None and self._index not in entry.shards):
             return None
-        return self._held[entry.key][member]  # a KeyError is a mistake of ours, and surfaces as one
+        return self._held[entry.key][member]  # a KeyError here is a bug
 
     def _block(self, plan: Plan, entry: Entry, found: Any) -> Any:
-        """Return a block of this engine's. What a gradient has elsewhere counts here as an empty one of its weight."""
+        """Return an entry as a block. One with no rows here becomes an empty block, so that its weight counts."""
         reducer, spec = self._reducers[plan.member], self._specs[plan.member]
         if not isinstance(spec, SparseSpec):
             if found is None or type(found) is Rows:

@@ -28,7 +28,7 @@ _MAX_PLAIN_COPY = 1 << 20
 """Bytes of a buffer that Ray copies as `memcpy` does (kMemcopyDefaultThreshold of its serialization)."""
 
 _WITHDRAW_SECONDS = 5.0
-"""How long a call that was cut off waits to hear what became of its gradient."""
+"""How long an interrupted apply waits to learn whether its gradient counted."""
 
 
 class Sender:
@@ -46,7 +46,7 @@ class Sender:
 
         Args:
             gradients: checked, one part for each member.
-            options: that go with it.
+            options: the apply's options.
 
         Raises:
             GradQuorumError: what a local apply raises.
@@ -56,13 +56,13 @@ class Sender:
         return self.call_with_retry(self.prepare(gradients, options), threading.get_ident())
 
     def call_with_retry(self, prepared: Prepared, thread: int) -> ApplyReceipt:
-        """Offer a gradient that has not been offered yet, for a thread; raises like `apply`."""
+        """Offer a prepared gradient on behalf of `thread`, retrying after a rollback. Raises like `apply`."""
         from ray.exceptions import RayError
 
         client, options = self._client, prepared.options
         while True:
             client.check()
-            seen = client.incarnation  # before the look at losses: what its beginning cost must have been reported
+            seen = client.incarnation  # read first: losses up to this incarnation must be reported before we send
             client.in_flight.report(client.reason, options.worker)
             if options.worker is not None:
                 client.join(options.worker)
@@ -92,7 +92,7 @@ class Sender:
             prepared = self.renewed(prepared)
 
     def _withdraw(self, prepared: Prepared, call: Any, thread: int, seen: int) -> str | None:
-        """Keep a gradient from being judged whose apply was cut off; return in words what else may have become of it.
+        """Cancel the offer of an interrupted apply. Return a note for the exception if it may have counted anyway.
 
         `call` is its offer, None if it had not been made.
         """
@@ -112,14 +112,14 @@ class Sender:
         return "whether the gradient counts is not known"
 
     def receipt(self, options: ApplyOptions, judged: Judged | Failure, thread: int, seen: int) -> ApplyReceipt:
-        """Return what the answer to an offer of an incarnation says, or raise it."""
+        """Track a judged gradient as in flight and return its receipt, or raise the coordinator's error."""
         if isinstance(judged, Failure):
             raise judged.error
         self._client.in_flight.note(options, judged, thread, seen)
         return judged.receipt
 
     def may_be_judged(self, held: Sequence[Any]) -> bool:
-        """Return whether an offer may have been made that has failed: not if a shard has not answered before it."""
+        """Return whether a failed offer may have reached the coordinator: only if all calls to shards succeeded."""
         from ray.exceptions import RayError
 
         try:
@@ -134,8 +134,8 @@ class Sender:
     def send(self, seen: int, prepared: Sequence[Prepared], held: list[Any]) -> Any:
         """Put the rows of gradients on their shards and offer them; return the call that brings the answers.
 
-        Ray makes the offer when the shards have answered. What they are sent is copied before this returns. The calls
-        to the shards are appended to `held`.
+        Ray makes the offer when the shards have answered. The rows are copied before this returns. The calls to the
+        shards are appended to `held`.
         """
         client = self._client
         for shard, actor in enumerate(client.shards):
@@ -145,7 +145,7 @@ class Sender:
         return client.coordinator.offer.remote(client.token, seen, self._number, pack_offers(prepared), *held)
 
     def prepare(self, gradients: CheckedGradient, options: ApplyOptions, *, keep: bool = False) -> Prepared:
-        """Return a gradient as it is offered and sent; with `keep` none of that is the caller's memory.
+        """Coalesce and split a gradient for sending. With `keep`, the result shares no memory with the caller's.
 
         Raises:
             ResourceExhaustedError: there is no memory for it. Nothing has changed.
@@ -156,7 +156,7 @@ class Sender:
             raise no_memory(error) from error
 
     def renewed(self, prepared: Prepared) -> Prepared:
-        """Return a gradient to be offered again, in the time that is left: a key is used once."""
+        """Return a gradient for a retry, with a new key and the remaining timeout."""
         options, deadline = prepared.options, prepared.deadline
         if deadline is not None:
             options = replace(options, timeout=deadline.left())
@@ -179,7 +179,7 @@ class Sender:
         return Prepared(self._client.new_number(), tuple(metadata), options, parts, deadline)
 
     def _is_finite(self, member: int, gradient: CheckedSparse | CheckedDense) -> bool:
-        """Judge a gradient as it is after its repeats are merged, in the wide type."""
+        """Return whether a gradient is finite after its repeats are summed in the wide type."""
         if self._finite_checkers is None:
             return True
         values = gradient[:2] if isinstance(gradient, CheckedSparse) else gradient[:1]
@@ -189,7 +189,7 @@ class Sender:
     def _parts(
         self, member: int, gradient: CheckedSparse | CheckedDense, keep: bool
     ) -> tuple[int, list[tuple[int, Part]]]:
-        """Return the bytes of a member, and what is sent of it to the shards that hold any."""
+        """Return a member's size in bytes, and its part for each shard that gets any rows."""
         num_shards = len(self._client.shards)
         if not isinstance(gradient, CheckedSparse):
             value = gradient.value
@@ -217,7 +217,7 @@ class Sender:
 
 
 def _pieces(rows: PackedRows) -> tuple[Any, ...]:
-    """Return ids and values apart if together they are of those buffers that Ray copies by starting six threads."""
+    """Return the buffers of packed rows: two if they are large, as Ray starts six threads to copy a large buffer."""
     if len(rows.memory) <= _MAX_PLAIN_COPY:
         return (rows.memory,)
     memory = memoryview(rows.memory)
@@ -225,5 +225,5 @@ def _pieces(rows: PackedRows) -> tuple[Any, ...]:
 
 
 def _buffers(values: NDArray[Any]) -> tuple[Any, ...]:
-    """Return the bytes of an array, which need not be of a dtype that has a format; nothing of no elements."""
+    """Return an array as a buffer of bytes, since its dtype may have no buffer format; no buffer if it is empty."""
     return (np.ascontiguousarray(values).reshape(-1).view(np.uint8),) if values.size else ()

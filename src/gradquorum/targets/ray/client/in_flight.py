@@ -1,4 +1,4 @@
-"""What this process has offered and would have to offer again: the accepted gradients that are not yet delivered."""
+"""Gradients in flight: accepted but not yet delivered, so that a rollback would lose them."""
 
 from __future__ import annotations
 
@@ -21,37 +21,37 @@ class _Accepted:
     def __init__(self, thread: int) -> None:
         self.thread = thread
         self.serials: dict[int, int] = {}
-        """By sequence that of the round for which it was judged."""
+        """The serial of the round for which each gradient was judged, by sequence."""
 
 
 class InFlight:
-    """The receipts that a void round makes worthless, until they have been reported, each exactly once.
+    """Tracks this process's gradients in flight, and reports each one that a rollback has lost exactly once.
 
-    Guarded by ``_lock``: all that is assigned outside `__init__`. A finalizer may come in under it, in the same thread:
-    what is noted then stays, as dicts are changed in place.
+    Guarded by ``_lock``: all fields. A finalizer may re-enter in the same thread; the dicts are changed in place, so
+    that its entries are not overwritten.
     """
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
         self._accepted: dict[Worker, _Accepted] = {}
-        """By worker what is not known to be delivered, and the thread that offered the last of it."""
+        """By worker, the gradients in flight and the thread that applied the last one."""
         self._unsequenced: dict[int, int] = {}
         """How many gradients without a sequence were accepted, by the serial of their round."""
         self._lost: dict[Worker, _Accepted] = {}
         self._num_lost = 0
         self._ended = 0
-        """The incarnation that was void last."""
+        """The last incarnation that was rolled back."""
         self._resumed: Resumed | None = None
-        """What that came to."""
+        """The coordinator's account of that rollback."""
 
     @property
     def workers(self) -> list[Worker]:
-        """Those of whom something may be lost."""
+        """The workers that may have gradients in flight."""
         with self._lock:
             return list(self._accepted)
 
     def note(self, options: ApplyOptions, judged: Judged, thread: int, incarnation: int) -> None:
-        """Note what became of a gradient that was offered by a thread in an incarnation."""
+        """Record the answer to an offer, and forget the gradients that it shows to be delivered."""
         receipt, serial = judged.receipt, judged.serial
         kept = receipt.status in _KEPT or receipt.first_status in _KEPT
         if ApplyStatus.DEFERRED in (receipt.status, receipt.first_status):
@@ -78,7 +78,7 @@ class InFlight:
                     self._num_lost += 1
 
     def take_over(self, worker: Worker, progress: WorkerProgress, thread: int) -> None:
-        """Note what was accepted of a worker before this process went on as that worker."""
+        """Track the gradients that a worker had in flight before this process took over as that worker."""
         with self._lock:
             late = self._late(progress.incarnation)
             if late is None:
@@ -87,7 +87,7 @@ class InFlight:
                 self._lose(worker, progress.undelivered, thread, progress.incarnation, late)
 
     def _late(self, incarnation: int) -> Resumed | None:
-        """Return what the end of an incarnation has cost, if an answer from it comes after that; else None."""
+        """Return the last rollback if it has overtaken an answer from this incarnation and lost data; else None."""
         if self._resumed is None or self._resumed.is_durable or incarnation > self._ended:
             return None
         return self._resumed
@@ -95,14 +95,14 @@ class InFlight:
     def _lose(
         self, worker: Worker, serials: Mapping[int, int], thread: int, incarnation: int, resumed: Resumed
     ) -> None:
-        """Count as lost what had not been delivered when an incarnation ended."""
+        """Count as lost the gradients that were undelivered when their incarnation ended."""
         watermark = resumed.watermark if incarnation == self._ended else None
         lost = _undelivered(dict(serials), resumed.marks.get(worker), watermark)
         if lost:
             _add(self._lost, worker, lost, thread)
 
     def void(self, ended: int, resumed: Resumed) -> None:
-        """Find out what is lost, as an incarnation has ended."""
+        """Work out which gradients were lost with the incarnation `ended`."""
         with self._lock:
             self._ended, self._resumed = ended, resumed
             if resumed.is_durable:
@@ -117,15 +117,15 @@ class InFlight:
             self._unsequenced.clear()
 
     def has_unreported(self, worker: Worker | None) -> bool:
-        """Whether there is something that has to be reported before more is offered of a worker."""
+        """Whether a loss has to be reported before this worker offers more."""
         with self._lock:
             return worker in self._lost or bool(self._num_lost)
 
     def report(self, reason: str, worker: Worker | None, *, outcome_known: bool = True) -> None:
-        """Raise if something is lost of a worker, or with None of those that this thread has offered for.
+        """Raise if a worker has lost gradients; with None, any worker for which this thread has applied.
 
         Raises:
-            UnavailableError: names what is lost. It will not be named again.
+            UnavailableError: lists the lost gradients, which are not reported again.
         """
         with self._lock:
             if not self._lost and not self._num_lost:
@@ -164,8 +164,8 @@ def _undelivered(serials: Mapping[int, int], marks: Marks | None, watermark: int
     """Return those sequences that are not known to be delivered.
 
     Args:
-        serials: of their rounds, by sequence.
-        marks: of what has been delivered of their worker's.
+        serials: the serials of their rounds, by sequence.
+        marks: the marks of the worker's delivered gradients.
         watermark: the serial of the oldest undelivered round, None if unknown. It decides for sequences that are too
             old for the marks.
     """

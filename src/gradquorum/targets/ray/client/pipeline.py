@@ -1,4 +1,4 @@
-"""Applies that nobody waits for: a thread sends what has gathered, while calls before it are still on their way."""
+"""Pipelined applies: a background thread sends gradients in batches while earlier calls are still under way."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from gradquorum.targets.ray.protocol.codec import unpack_judged
 from gradquorum.targets.ray.protocol.messages import Prepared, Void
 
 _MAX_CALLS = 2
-"""On their way at the same time: one is judged while the next is put together."""
+"""Calls under way at once: one is judged while the next is put together."""
 
 
 class PendingApply(SteadyFuture[ApplyReceipt]):
@@ -35,7 +35,7 @@ class _Submitted(NamedTuple):
 
 
 class SubmittingTarget:
-    """What an accumulator's `apply` hands its gradients to, instead of its target, when nobody is to wait.
+    """A stand-in for an accumulator's target, whose `apply` queues the gradient and returns a future.
 
     Guarded by ``_lock``: all that is assigned outside `__init__`, and the deques.
     """
@@ -58,7 +58,7 @@ class SubmittingTarget:
 
     def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> PendingApply:
         """Queue a gradient; wait only while there are too many."""
-        prepared = self._sender.prepare(gradients, options, keep=not options.lend)  # in the time of who submits
+        prepared = self._sender.prepare(gradients, options, keep=not options.lend)  # in the caller's thread
         future = PendingApply()
         future.set_running_or_notify_cancel()
         submitted = _Submitted(prepared, threading.get_ident(), future)
@@ -99,12 +99,12 @@ class SubmittingTarget:
                 self._finish(*sent.popleft())
 
     def _send(self, batch: list[_Submitted]) -> tuple[list[_Submitted], int, Any, list[Any]]:
-        """Send gradients in one call; None in its place if that could not be done. Return the calls to shards, too."""
+        """Send a batch. Return it with the incarnation, the offer call (None if not made) and the calls to shards."""
         seen, call, held = self._client.incarnation, None, list[Any]()
         workers = [one.prepared.options.worker for one in batch]
         if any(self._client.in_flight.has_unreported(worker) for worker in workers):
-            return batch, seen, None, held  # one after the other, they hear what is lost before anything newer counts
-        with contextlib.suppress(Exception):  # one after the other they will be told apart
+            return batch, seen, None, held  # sent singly, so that losses are reported before anything newer counts
+        with contextlib.suppress(Exception):  # they are then sent singly, and each gets its own error
             for worker in workers:
                 if worker is not None:
                     self._client.join(worker)
@@ -112,14 +112,14 @@ class SubmittingTarget:
         return batch, seen, call, held
 
     def _finish(self, batch: list[_Submitted], seen: int, call: Any, held: list[Any]) -> None:
-        """Wait for the answers. Without any, each gradient is offered by itself, and hears what there is to hear."""
+        """Resolve the futures of a batch. A gradient without an answer is retried on its own."""
         answers: Any = None
         unsaved: UnavailableError | None = None
         if call is not None:
             try:
                 answers = self._client.get(call)
                 answers = answers if type(answers) is Void else unpack_judged(answers)
-            except GradQuorumError as error:  # an answer: none has been judged, unless it says so
+            except GradQuorumError as error:  # a reply: none was judged, unless its outcome is unknown
                 call = None
                 if isinstance(error, UnavailableError) and not error.outcome_known:
                     unsaved = error

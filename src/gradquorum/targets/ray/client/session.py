@@ -1,4 +1,4 @@
-"""The session of this process with one coordinator."""
+"""A process's session with one coordinator: calls, retries, and reconnecting after a rollback."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ _RESTART_SECONDS = 60.0
 """How long calls wait for a coordinator or shard that is being restarted."""
 _RETRY_SECONDS = 0.1
 _POLL_SECONDS = 1.0
-"""How long a call may take before we look whether there is a connection still."""
+"""How often a waiting call checks that Ray is still connected."""
 
 
 _clients: dict[str, Client] = {}
-"""By shared name. What makes an entry holds the lock of its name."""
+"""By shared name. Adding an entry requires that name's lock in `_connecting`."""
 _connecting = KeyLocks()
 _dropping: SimpleQueue[Client] = SimpleQueue()
-"""Those that have dropped a handle."""
+"""The clients with dropped handles to close."""
 
 
 def client_for(shared_name: str, spec: RoundSpec | None, target: Any, create: bool) -> tuple[Client, int, Opened]:
@@ -97,7 +97,7 @@ def timeouts(timeout: float | None) -> Iterator[float | None]:
 
 
 def drop(client: Client, number: int) -> None:
-    """Close a handle that nobody can use any more. A finalizer calls this, whose thread may hold any lock of Ray's."""
+    """Queue a handle for closing. Safe in a finalizer, whose thread may hold any of Ray's locks."""
     client.dropped.append(number)
     _dropping.put(client)
 
@@ -126,7 +126,7 @@ class _GoneError(UnavailableError):
 
 
 class Client:
-    """One process and one coordinator. Any thread may call.
+    """This process's session with one coordinator. Any thread may call.
 
     Guarded by ``_lock``: the fields that `resume` changes. They may be read without it.
     """
@@ -153,11 +153,11 @@ class Client:
         self._open: set[int] = set()
         self._joined: set[Worker] = set()
         self.dropped: deque[int] = deque()
-        """Handles that nobody can use any more, until they are closed."""
+        """Handles that were garbage collected and are not closed yet."""
 
     @property
     def usable(self) -> bool:
-        """Whether there may be a round behind it."""
+        """Whether calls can succeed: same process, same connection to Ray, and the round not known to be closed."""
         return not self._over and self._pid == os.getpid() and self._is_connected
 
     @property
@@ -179,9 +179,9 @@ class Client:
         """Wait for a call to an actor and return its answer.
 
         Raises:
-            GradQuorumError: what it answered.
+            GradQuorumError: the actor replied with this error.
             UnavailableError: Ray was shut down meanwhile.
-            RayError: there is none; `GetTimeoutError` if there is none yet.
+            RayError: the call was lost; `GetTimeoutError` if the timeout has passed.
         """
         answer = self.wait(call, timeout)
         if type(answer) is Failure:
@@ -192,7 +192,7 @@ class Client:
         return answer
 
     def wait(self, call: Any, timeout: float | None = None) -> Any:
-        """Do the same, but return an error that was answered, as `Failure`."""
+        """Like `get`, but return a `Failure` instead of raising its error."""
         if self._is_in_task:  # then Ray lends the task's CPU to others while it waits
             return self._ray.get(call, timeout=timeout)
         until = math.inf if timeout is None else monotonic() + timeout
@@ -209,7 +209,7 @@ class Client:
         return answer.result()
 
     def _wait_in_main_thread(self, call: Any, until: float) -> Any:
-        """Wait in Ray: Ctrl-C could leave a future locked, for which a thread of Ray's, and all calls, would wait."""
+        """Wait in `ray.get`. Ctrl-C could leave a future's lock held, which would block Ray's thread and all calls."""
         while self._is_connected:
             try:
                 return self._ray.get(call, timeout=min(max(until - monotonic(), 0.0), _POLL_SECONDS))
@@ -238,9 +238,9 @@ class Client:
     def call_with_retry(
         self, call: Callable[[int], Any], on_void: Callable[[], None] | None = None, *, once: bool = False
     ) -> Any:
-        """Make a call with the incarnation as argument until it is answered in that one.
+        """Make `call(incarnation)`, and retry it in the next incarnation if it is lost or answered by `Void`.
 
-        `on_void` is called after each time that a round was void.
+        `on_void` is called before each retry.
 
         Raises:
             UnavailableError: the answer to a call was lost that may be carried out only `once`.
@@ -283,7 +283,7 @@ class Client:
             if not self.incarnation:
                 self.incarnation = opened.incarnation
             if self._ray.wait([self._keepalive], timeout=0)[0]:
-                with contextlib.suppress(RayActorError, ClosedError, UnavailableError):  # the next call will say so
+                with contextlib.suppress(RayActorError, ClosedError, UnavailableError):  # the next call reports it
                     self._register(self.incarnation)
         return number, opened
 
@@ -330,18 +330,18 @@ class Client:
     # Incarnations
 
     def _new_keepalive(self) -> Any:
-        """Return the call by which the coordinator knows that this process lives."""
+        """Start the pending call by which the coordinator knows that this process is alive."""
         keepalive = self.coordinator.keepalive.remote(self.token)
         Daemon(functools.partial(self._watch, keepalive), "keepalive").start()
         return keepalive
 
     def _watch(self, keepalive: Any) -> None:
-        """Come back when the call ends. Not in the main thread, where Ctrl-C could leave the future locked."""
-        with contextlib.suppress(UnavailableError):  # the next call will say so
+        """Reconnect when the keepalive ends. Runs outside the main thread, where Ctrl-C could leave a future locked."""
+        with contextlib.suppress(UnavailableError):  # the next call reports it
             _future(keepalive).add_done_callback(self._reconnect)
 
     def _reconnect(self, keepalive: Any) -> None:
-        """Return to a coordinator that was restarted, in case this process has nothing to say to it for long."""
+        """Reconnect to a restarted coordinator right away: this process may make no other call for a long time."""
         from ray.exceptions import RayError
 
         if isinstance(keepalive.exception(), RayError) and self.usable:  # this is a thread of Ray's: it must not wait
@@ -350,16 +350,16 @@ class Client:
     def _try_to_reconnect(self) -> None:
         from ray.exceptions import RayError
 
-        with contextlib.suppress(GradQuorumError, RayError):  # the next call will say so
+        with contextlib.suppress(GradQuorumError, RayError):  # the next call reports it
             self.resume(self.incarnation)
 
     def resume(self, seen: int, error: BaseException | None = None) -> None:
-        """Find the present incarnation after `seen` has ended, and what that cost us.
+        """Move on to the current incarnation after `seen` has ended, and work out which gradients were lost.
 
         Raises:
             ClosedError: the round has been closed.
             UnavailableError: coordinator and shards do not come back.
-            GradQuorumError: nobody has died: an actor has failed.
+            GradQuorumError: an actor has raised an unexpected exception.
         """
         from ray.exceptions import ObjectStoreFullError, OutOfDiskError, RayActorError, RayError, RayTaskError
 
@@ -390,19 +390,19 @@ class Client:
                     self.incarnation = resumed.incarnation
 
     def _register(self, seen: int) -> Resumed:
-        """Have the coordinator know, and watch, this process. With the lock."""
+        """Register this process with the coordinator, with a pending keepalive. The caller holds the lock."""
         asked = {*self._joined, *self.in_flight.workers}
         while True:
             if self._ray.wait([self._keepalive], timeout=0)[0]:
                 self._keepalive = self._new_keepalive()
             options = self.token, seen, [self._keepalive], tuple(self._open), tuple(self._joined), tuple(asked)
             resumed: Resumed = self.get(self.coordinator.resume.remote(*options), timeout=_RESTART_SECONDS)
-            # A call that is over was made to the coordinator before its restart: now it does not watch this process.
+            # A keepalive that has ended went to the coordinator before its restart, and needs replacing.
             if not self._ray.wait([self._keepalive], timeout=0)[0]:
                 return resumed
 
     def _check_restarting(self, reason: BaseException, deadline: float) -> None:
-        """See whether a coordinator that does not answer is coming back."""
+        """Pause before a retry if the coordinator is restarting; raise if it is gone or the deadline has passed."""
         found = find_coordinator(self.shared_name)
         if found is None or found._actor_id != self.coordinator._actor_id:  # the name may be in use again
             self._over = True
@@ -412,7 +412,7 @@ class Client:
         time.sleep(_RETRY_SECONDS)
 
     def raise_void(self, cause: BaseException | None = None) -> NoReturn:
-        """Raise what a take hears whose round was void."""
+        """Raise the error of a take whose round was rolled back."""
         raise UnavailableError(
             f"the open round was lost, because {self.reason}; each worker's next call says what to send again"
         ) from cause
@@ -423,7 +423,7 @@ def _future(call: Any) -> concurrent.futures.Future[Any]:
     try:
         future: concurrent.futures.Future[Any] = call.future()
         return future
-    except AttributeError as error:  # of Ray's own: it has nothing left to ask
+    except AttributeError as error:  # raised inside Ray after its shutdown
         raise _shut_down() from error
 
 

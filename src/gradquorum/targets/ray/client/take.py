@@ -1,8 +1,8 @@
-"""The taker's side: it has the shards merge, puts their parts together, and says that the round has arrived.
+"""The taker's side of a take: it has the shards merge, joins their results and acknowledges the round.
 
-A round is delivered when the coordinator hears that. An exception before the result is returned leads to `give_back`:
-the round is kept for the next take after all. If an actor has died meanwhile it may be too late for that; then nobody
-but this process has the round, and its next take gets it.
+A round is delivered when the coordinator gets that acknowledgement. After an exception before the result is returned,
+`give_back` keeps the round for the next take. If an actor has died meanwhile, it may be too late for that; then only
+this process has the round, and its next take gets it.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _POLL_SECONDS = 30.0
 
 
 class _Request:
-    """What a take asks for. If it has to be put in the queue again, its time does not begin anew."""
+    """The arguments of a take. Its timeout runs on across retries."""
 
     def __init__(self, num_required: int, timeout: float | None, exact: bool) -> None:
         self.num_required = num_required
@@ -38,7 +38,7 @@ class _Request:
         self._exact = exact
 
     def options(self) -> tuple[int, float | None, bool]:
-        """Return the terms of the next attempt."""
+        """Return the arguments of the next attempt."""
         return self.num_required, next(self._timeouts), self._exact
 
 
@@ -52,10 +52,11 @@ class Taker:
         self._loops: dict[int, tuple[Any, Merged | None]] = {}
         """By take the event loop of the coroutine that waits for it, and its round, in case the loop is closed."""
         self._to_give_back: dict[int, Any] = {}
-        """Takes that are to be given back, with the `Merged` of those that may have been delivered: the coordinator may
-        not answer now, or a second Ctrl-C cuts that off.
+        """Takes still to be given back, with the `Merged` of those that may have been delivered.
 
-        Added where the exception is caught: at the entry of a function that does so, the second could come too soon."""
+        The coordinator may be down, or a second Ctrl-C may interrupt the call.
+        Entries are added in the `except` block itself: a second Ctrl-C could come at the entry of a helper.
+        """
         self._kept: dict[int, Merged] = {}
         """By take the rounds that could not be given back any more."""
 
@@ -67,7 +68,7 @@ class Taker:
         build: Callable[[Any], T],
         merge: Callable[[int, Detached], Any] | None = None,
     ) -> T:
-        """Wait for a round and return what `build` makes of it once `merge`, usually `_merge`, is through with it."""
+        """Wait for a round, merge it with `merge` (by default `_merge`), and return what `build` makes of it."""
         self.reclaim()
         if merge is None and (kept := self._take_kept(build)):
             return kept[0]
@@ -86,7 +87,7 @@ class Taker:
             raise
 
     def take_shards(self, num_required: int, timeout: float | None) -> tuple[list[Any], Detached]:
-        """Wait for a round and have it merged, but leave what that comes to where it is.
+        """Wait for a round and have it merged, but leave the results on the shards' nodes.
 
         Returns:
             For each shard a reference to a list of its results by member, None for a dense one that is elsewhere.
@@ -104,7 +105,7 @@ class Taker:
         return references, self.take(num_required, timeout, False, lambda detached: detached, merge)
 
     def _send(self, method: Any, seen: int, take: int, request: _Request) -> Any:
-        """Return a call of a method of the coordinator that puts a take in the queue."""
+        """Call the coordinator's `take` or `enqueue`."""
         return method.remote(self._client.token, seen, self._number, take, *request.options())
 
     def _receive(
@@ -117,7 +118,7 @@ class Taker:
     ) -> tuple[T] | None:
         """Wait for a take, and return what `build` makes of its round once merged; None if it was withdrawn.
 
-        `made` is an incarnation and a first call that was made in it already.
+        `made` is a first call that is already under way, with its incarnation.
         """
         from ray.exceptions import RayError
 
@@ -133,7 +134,7 @@ class Taker:
                     answer = (merge or self._merge)(seen, answer)
             except RayError as error:
                 client.resume(seen, error)
-                if client.incarnation == seen:  # the coordinator knows of nobody who has died
+                if client.incarnation == seen:  # the coordinator has seen no actor die
                     words = "a call was lost; the round is kept for the next take, unless an actor has just died"
                     raise UnavailableError(f"{words}: {error}") from error
                 if not client.is_durable:
@@ -147,7 +148,7 @@ class Taker:
             return None if answer is None else (build(answer),)
 
     def _wait(self, call: Any, num_required: int) -> Any:
-        """Wait for the answer to a take, and say now and then that it does not come."""
+        """Wait for the answer to a take, and log it when the wait is long."""
         from ray.exceptions import GetTimeoutError
 
         wait = LongWait()
@@ -180,10 +181,10 @@ class Taker:
         return Merged(members, detached.num_gradients, detached.step, detached.workers, detached.left_out)
 
     def _deliver(self, take: int, *, may_be_cancelled: bool = False) -> bool:
-        """Say that a round has arrived. If the coordinator was restarted, it may have heard so before that.
+        """Acknowledge a round. Safe to retry: a restarted coordinator remembers the last deliveries.
 
         Returns:
-            False if an actor died before that, and the round is back where it is kept: then it is to be taken again.
+            False if a durable round was rolled back first, and has to be taken again.
 
         Raises:
             UnavailableError: the round was void before that.
@@ -205,11 +206,11 @@ class Taker:
             client.resume(seen)
             if not client.is_durable:
                 client.raise_void()
-            if client.incarnation == seen:  # else the file that the new one began from may say that it was delivered
+            if client.incarnation == seen:  # otherwise ask again: the checkpoint may record the delivery
                 return False
 
     def _give_back(self, take: int) -> None:
-        """Keep a round for the next take, or take a take out of the queue, whatever became of it."""
+        """Undo a take in any state: remove it from the queue, or keep its round for the next take."""
         from ray.exceptions import RayError
 
         if self._client.usable:
@@ -220,7 +221,7 @@ class Taker:
                 is_back = Void(str(error))
             except GradQuorumError:
                 pass  # the round is over
-            if type(is_back) is Void:  # an actor has died: our next call hears what that comes to
+            if type(is_back) is Void:  # an actor has died: `reclaim` tries again
                 self._to_give_back.setdefault(take, None)
                 return
             merged = self._to_give_back.get(take)
@@ -246,13 +247,13 @@ class Taker:
         return len(self._kept)
 
     def discard_kept(self) -> int:
-        """Drop the rounds that only this process has; return how many gradients that were."""
+        """Drop the rounds that only this process has, and return their number of gradients."""
         count = 0
         while self._kept:
             count += self._kept.popitem()[1].num_gradients
         return count
 
-    # Takes that nobody blocks on
+    # Non-blocking takes
 
     def _queue(self, take: int, request: _Request) -> None:
         """Put a take in the queue."""
@@ -276,9 +277,9 @@ class Taker:
         on_error: Callable[[BaseException], object],
         on_withdrawn: Callable[[], None] = lambda: None,
     ) -> None:
-        """Wait for a take in a thread, where one of the three is called; again as long as `on_result` returns False."""
+        """Wait for a take in a thread, which calls one of the callbacks. Take again if `on_result` returns False."""
         coordinator = self._client.coordinator
-        # Now, not in the thread: whoever closes the round after this finds somebody who waits for what was decided.
+        # Call now, not in the thread, so that a later close finds this take waiting.
         made = self._client.incarnation, coordinator.await_take.remote(self._client.token, take)
 
         def run() -> None:
@@ -306,7 +307,7 @@ class Taker:
             return future
 
         def deliver(result: T) -> bool:
-            if future.wait_until_handed_out():  # else who was cut off gives the round back
+            if future.wait_until_handed_out():  # else the interrupted caller gives the round back
                 if not self._deliver(take):
                     return False
                 future.set_result(result)
@@ -362,7 +363,7 @@ class Taker:
             self._loops.pop(take, None)
 
     async def _deliver_async(self, take: int, loop: Any) -> bool:
-        """Do the same as `_deliver` in a thread: the answer comes when the round is saved."""
+        """Run `_deliver` in a thread: its answer waits until the round is saved."""
         answered = loop.create_future()
 
         def run() -> None:
@@ -375,7 +376,7 @@ class Taker:
         return bool(await outcome_of(answered))
 
     def reclaim(self) -> None:
-        """Give back what is owed, and the rounds of coroutines whose event loop was closed under them."""
+        """Give back the takes still due, and those of coroutines whose event loop has been closed."""
         for take, (loop, _) in tuple(self._loops.items()):
             # It may have returned meanwhile. Nothing is called after the first check, so no other thread comes between.
             if loop.is_closed() and take in self._loops:
@@ -386,5 +387,5 @@ class Taker:
 
 
 def _with_merged(build: Callable[[Any], T]) -> Callable[[Any], tuple[Any, T]]:
-    """Return what returns its argument, too."""
+    """Wrap `build` to return its argument together with its result."""
     return lambda merged: (merged, build(merged))

@@ -43,7 +43,7 @@ def open_on_ray(target: Any, shared_name: str, spec: RoundSpec | None, create: b
         create: whether a round of that spec is made if there is none; not for a handle that is unpickled.
 
     Raises:
-        ClosedError: the round may not be made and is not there.
+        ClosedError: `create` is False and there is no such round.
         InvalidArgumentError: the round of that name was made from another spec, there is none to attach to, or it
             weighs late gradients by a function of the user's.
         UnavailableError: there is no cluster.
@@ -100,7 +100,7 @@ class RayTarget(AbstractTarget):
     def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
         if self._closed:
             for gradient in gradients:
-                if gradient.late_error is not None:  # as everywhere, what is wrong in itself is said first
+                if gradient.late_error is not None:  # as on all targets, invalid input is reported first
                     raise InvalidArgumentError(gradient.late_error)
         self.check_open()
         return self._sender.apply(gradients, options)
@@ -162,7 +162,7 @@ class RayTarget(AbstractTarget):
         return self._client.ask(method, self._number, *arguments, once=once)
 
     def _report(self, worker: int | str | None = None) -> None:
-        """Raise if something is lost of a worker, or with None of those that this thread has offered for."""
+        """Raise if a worker has lost gradients; with None, any worker for which this thread has applied."""
         self._client.in_flight.report(self._client.reason, worker)
 
     def wait_published(self, step: int, timeout: float | None) -> int:
@@ -173,7 +173,7 @@ class RayTarget(AbstractTarget):
         def call(seen: int) -> Any:
             return client.coordinator.wait_published.remote(client.token, seen, self._number, step, next(left))
 
-        # With reports of losses: else the step might never come, as it waits for what is lost.
+        # Report losses before each retry: the step may be waiting for the lost gradients.
         published: int = client.call_with_retry(call, on_void=self._report)
         return published
 
@@ -220,5 +220,5 @@ class RayTarget(AbstractTarget):
             except ClosedError:
                 self._closed = True
             except UnavailableError:
-                pass  # nobody knows
+                pass  # unknown, so not closed
         return self._closed or self._client.over

@@ -53,7 +53,7 @@ def _held_lock() -> Any:
 
 @AbstractTarget.register
 class PendingTarget:
-    """Stands for a target that is still being attached. Each use waits for that, and raises what it has raised."""
+    """A proxy for a target that is still attaching. Each use waits for that, and raises its error, if any."""
 
     def __init__(self, attached: concurrent.futures.Future[AbstractTarget], address: Any, shared_name: str) -> None:
         self._attached = attached

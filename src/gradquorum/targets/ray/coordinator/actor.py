@@ -1,4 +1,4 @@
-"""The coordinator: an actor that hosts the round. It decides; it never sees a value."""
+"""The coordinator actor: its remote methods, its client sessions and its shutdown."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _GRACE_SECONDS = 60.0
 _RESTART_SECONDS = 60.0
 """How long calls wait for a shard that is being restarted, and an ended coordinator for takers."""
 _END_SECONDS = 0.2
-"""How long an ended coordinator stays to give its last answers."""
+"""How long an ended coordinator stays alive to send its last replies."""
 _MAX_WAITS = 4096
 """Calls that may wait at the same time, each in a thread that costs nothing while it waits."""
 _NAMED_OPTIONS = ("num_cpus", "num_gpus", "memory", "accelerator_type", "scheduling_strategy")
@@ -57,7 +57,7 @@ def make_shards(shared_name: str, spec: RoundSpec, target: Any) -> tuple[Any, ..
 
 
 def _rpc(method: C) -> C:
-    """Wait until the round is there, and let errors travel as values."""
+    """Decorate a remote method: wait until the round is ready, and return errors as `Failure`."""
 
     @functools.wraps(method)
     async def call(self: Coordinator, *arguments: Any) -> Any:
@@ -77,8 +77,11 @@ def _rpc(method: C) -> C:
 class Coordinator:
     """Hosts one round for any number of processes. Ray calls its methods, all in one event loop.
 
-    What may wait runs in threads beside the loop, so that a waiting call never holds up another one. A process that
-    dies is noticed by a call of its own that is pending here: see `Session`.
+    Blocking work runs in threads, so that a waiting call never holds up another one. A client's death is noticed
+    through its pending `keepalive` call.
+
+    In the remote methods, `token` names the session, `number` its handle, and `incarnation` is the one that the client
+    has seen last: if that has ended, the reply is `Void`.
     """
 
     def __init__(self, shared_name: str, spec: RoundSpec, target: Any) -> None:
@@ -99,16 +102,16 @@ class Coordinator:
     # Sessions and handles
 
     async def keepalive(self, token: bytes) -> None:
-        """Return when a session has ended. It is the reference to this call that dies with its process."""
-        session = self._session(token)  # now: if its process dies meanwhile, it is not to be made again
+        """Stay pending until the session ends. The reference to this call fails when the client process dies."""
+        session = self._session(token)  # before the wait: a session that ends meanwhile must not be created again
         await self.recovery.ready()
         await session.ended.wait()
 
     async def open(self, token: bytes, keepalive: list[Any], number: int, spec: RoundSpec | None) -> Any:
         """Give a process a handle, as `Opened`."""
-        if self._is_over:  # it stays for its last answers, and may never have been ready
+        if self._is_over:  # it is only sending its last replies, and may never have been ready
             return Failure(ClosedError("the round has been closed"))
-        self._watch(self._session(token), keepalive)  # before the round is there: its shards may never find a place
+        self._watch(self._session(token), keepalive)  # before the round is ready: its shards may never be scheduled
         return await self._open(token, number, spec)
 
     @_rpc
@@ -135,7 +138,7 @@ class Coordinator:
         joined: Sequence[Worker],
         asked: Sequence[Worker],
     ) -> Resumed:
-        """Let a process go on in the present incarnation, whatever it missed since the one that it has seen."""
+        """Register a client, its handles and its workers in the current incarnation; `seen` is its last one."""
         if self._is_over:
             raise ClosedError("the round has been closed")
         session = self._session(token)
@@ -185,7 +188,7 @@ class Coordinator:
         return any(not handle.closed for session in self._sessions.values() for handle in session.handles.values())
 
     async def _end_if_alone(self) -> None:
-        """End a round that nobody has a handle on, unless somebody comes who has not heard of the restart yet."""
+        """End a round without handles after a grace period, in which clients may reconnect after a restart."""
         await asyncio.sleep(_GRACE_SECONDS)
         if not self._has_handles:
             self._end()
@@ -205,7 +208,7 @@ class Coordinator:
 
         try:
             await keepalive
-        except RayActorError:  # a call to the coordinator before this one: that says nothing of the process
+        except RayActorError:  # a call to our predecessor, which says nothing about the client
             session.watch = None
             return
         except RayError as error:
@@ -229,14 +232,14 @@ class Coordinator:
         return not self._is_detached and all(session.ended.is_set() for session in self._sessions.values())
 
     async def _end_if_deserted(self) -> None:
-        """End a round whose processes have all died, unless another one comes. It need not have come back for that."""
+        """End a round whose clients have all died, unless a new one comes. Works even if the round is not ready."""
         if self._is_deserted:
             await asyncio.sleep(_GRACE_SECONDS)
             if self._is_deserted:
                 self._end()
 
     def _end(self) -> None:
-        """End this actor and the shards, once the last answers are out and the last rounds have arrived."""
+        """End this actor and the shards, once the last replies are sent and the last rounds delivered."""
         if not self._is_over:
             self._is_over = True
             self._ending = asyncio.ensure_future(self._kill())
@@ -272,12 +275,12 @@ class Coordinator:
 
     @_rpc
     async def offer(self, token: bytes, incarnation: int, number: int, offers: bytes, *held: Any) -> Any:
-        """Judge gradients, packed. Ray calls this when the shards have answered that they hold them."""
+        """Judge a batch of offers. Ray calls this once the shards' replies, `held`, have arrived."""
         return await self._applies.judge(self._get(token, incarnation, number), token, offers, held)
 
     @_rpc
     async def withdraw_offer(self, token: bytes, number: int) -> None:
-        """Judge a gradient no more, by the number of its key; its offer, if it waits, is answered at once."""
+        """Cancel an offer by the number in its key. If it is waiting for memory, it is answered at once."""
         if token in self._sessions:
             self._applies.withdraw(self._sessions[token], number)
 
@@ -316,11 +319,11 @@ class Coordinator:
     async def give_back(self, token: bytes, take: int) -> bool | Void:
         return await self._takes.give_back(token, take)
 
-    # All the rest is the round's own
+    # Control
 
     @_rpc
     async def leave(self, token: bytes, incarnation: int, worker: Worker) -> Void | None:
-        """Let a worker leave, whether the handle it came by is open or not."""
+        """Let a worker leave, even if the handle through which it joined is closed."""
         session = self._sessions.get(token)
         if session is None or incarnation != self.recovery.incarnation:
             return self.recovery.void()

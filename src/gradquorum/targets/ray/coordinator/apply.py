@@ -1,4 +1,4 @@
-"""How gradients are judged whose rows the shards hold."""
+"""The coordinator's side of an apply: judging gradients whose rows are on the shards."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from gradquorum.targets.ray.protocol.codec import PackedAnswers, pack_judged, un
 from gradquorum.targets.ray.protocol.messages import Failure, Judged, Offer, Void
 
 _NO_VERSION = -1
-"""Of what has changed nothing."""
+"""The version reported for an offer that changed nothing."""
 
 
 class ApplyHandler:
-    """Judges what is offered. Nothing here changes after `__init__`. Only the coordinator's event loop calls this."""
+    """Judges offers. Only the coordinator's event loop calls this."""
 
     def __init__(self, recovery: Recovery, leases: Leases, *, may_wait: bool) -> None:
-        """Note who knows of the round and of its workers, and whether an offer may have to wait for room."""
+        """`may_wait` says whether the round has a memory budget, on which an apply can block."""
         self._recovery = recovery
         self._leases = leases
         self._may_wait = may_wait
@@ -33,16 +33,16 @@ class ApplyHandler:
     async def judge(
         self, caller: tuple[Session, Handle] | None, token: bytes, offers: bytes, held: Sequence[Any]
     ) -> PackedAnswers | Void:
-        """Judge gradients, packed, of a handle.
+        """Judge a batch of offers from one handle.
 
         Args:
             caller: their session and handle; None if they were offered to an incarnation that is over.
             token: of the session.
             offers: as `pack_offers` has packed them.
-            held: what the shards have answered that were sent the rows.
+            held: the replies of the shards that were sent the rows.
 
         Returns:
-            What `unpack_judged` unpacks. A gradient whose answer is `Void` has not been judged, or that is forgotten.
+            The input of `unpack_judged`. A gradient whose answer is `Void` was not judged, or was rolled back.
 
         Raises:
             GradQuorumError: a shard could not hold them. None has been judged.
@@ -52,7 +52,7 @@ class ApplyHandler:
         for answer in held:
             if type(answer) is Void:
                 if caller is not None:
-                    recovery.roll_back(answer.reason)  # we should have heard of that before: the rows are nowhere
+                    recovery.roll_back(answer.reason)  # a shard has restarted unnoticed, and its rows are gone
                 return recovery.void()
             if type(answer) is Failure:
                 raise answer.error
@@ -71,13 +71,13 @@ class ApplyHandler:
         return recovery.void() if all(type(answer) is Void for answer in answers) else pack_judged(answers)
 
     def withdraw(self, session: Session, number: int) -> None:
-        """Let a gradient wait for room no longer, or not be judged when it comes."""
+        """Cancel an offer: end its wait for memory, or refuse it when it arrives."""
         shards, key, deadline = self._recovery.shards, (session.token, number), session.waiting.get(number)
         if deadline is not None:
             self._recovery.host.round.budget.end_wait(deadline)
         elif key not in shards.pins:
             session.cancelled.append(number)
-            shards.freed.append((key, shards.indices))  # it may never come
+            shards.freed.append((key, shards.indices))  # the offer may never arrive
 
     async def _judge(self, session: Session, handle: Handle, offer: Offer) -> tuple[Judged | Failure | Void, int]:
         """Judge a gradient; return the answer, and the version of the round that has it."""
@@ -87,7 +87,7 @@ class ApplyHandler:
             offer.options,
             self._recovery.incarnation,
         )
-        parts: Any = offer.parts  # to the host gradients like any others, to be put in order by our reducers
+        parts: Any = offer.parts  # the host treats them as checked gradients; our reducers read them
         pin = recovery.shards.offered(offer.key, offer.shards)
         serial, number = host.round.serial, offer.key[1]
         try:
@@ -108,9 +108,7 @@ class ApplyHandler:
             session.waiting.pop(number, None)
             del pin
         receipt, version = applied
-        if (
-            incarnation != recovery.incarnation
-        ):  # the round has been emptied: it does not say any more what was delivered
+        if incarnation != recovery.incarnation:  # rolled back meanwhile: the old round cannot tell what was delivered
             return Judged(receipt, serial, 0, None), version
         marks = None if options.worker is None else recovery.committed.final_marks(options.worker)
         return Judged(receipt, serial, recovery.committed.final_watermark(host.round.oldest_serial), marks), version

@@ -1,4 +1,4 @@
-"""Where a round is kept that survives everybody: one file, written before those who changed it hear of it."""
+"""The checkpoint file of a durable round. Every change is written to it before the client gets its reply."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _TOKEN_BYTES = 16
 _RECORD = np.dtype([("session", f"V{_TOKEN_BYTES}"), ("number", "<i8")])
 _RETRY_SECONDS = 0.1
 _NOTICE_SECONDS = 2.0
-"""How long after a call to a shard has failed we may hear that it has died."""
+"""How long it may take to learn of a shard's death after a call to it has failed."""
 
 
 class CheckpointFile:
@@ -47,7 +47,7 @@ class CheckpointFile:
         name = quote(shared_name, safe="", errors="surrogatepass")
         self._path, self._lock_path = (os.path.join(folder, name + suffix) for suffix in (".safetensors", ".lock"))
         self.io_lock = asyncio.Lock()
-        """Held by who saves or loads, in the coordinator's event loop."""
+        """Serializes saves and loads in the coordinator's event loop."""
         self._lock = threading.Lock()
         self._claim: int | None = None
         """Descriptor of a locked file beside it: names are free in each namespace, but a folder may serve several."""
@@ -126,11 +126,11 @@ class CheckpointFile:
 
 
 class CheckpointWriter:
-    """Saves one incarnation, and knows with what of it the next one begins.
+    """Saves one incarnation. Writes run one at a time, and each serves all calls that wait for one.
 
-    When an incarnation ends, its `keeper` is closed: no other write of it begins. The next one reads the file after the
-    last write. Snapshots are taken in the event loop, so what that does in one go is in the file as a whole or not at
-    all. Only the event loop of the coordinator calls this.
+    When an incarnation ends, its `keeper` is closed and no further write begins. The next one reads the file after the
+    last write. Snapshots are taken in the event loop, so changes made without an `await` between them are saved
+    atomically. Only the coordinator's event loop calls this.
     """
 
     def __init__(
@@ -150,12 +150,12 @@ class CheckpointWriter:
         self._keeper = keeper
         self._committed = committed
         self.version = -1
-        """That of the round in the file."""
+        """The version of the round in the file."""
 
     async def save(self) -> bool:
-        """Have the round as it is now, or later, in the file; then return True.
+        """Return True once the file has the round's current version, or a later one.
 
-        False if the incarnation ended before that: the next one begins without what has changed since `version`.
+        Returns False if the incarnation ended first: the next one starts without the changes since `version`.
 
         Raises:
             UnavailableError: it could not be saved.
@@ -172,13 +172,13 @@ class CheckpointWriter:
             return False
 
     async def wait_for_write(self) -> bool:
-        """Wait until it is known what becomes of the changes until now; False if some may be forgotten."""
+        """Wait for the writes under way; return False if the incarnation has ended, and changes may be lost."""
         async with self._checkpoint.io_lock:
             return not self._keeper.closed
 
     async def _write(self) -> bool:
         version = -1
-        while version != self._round.version:  # threads that wait for room change it, too
+        while version != self._round.version:  # applies that waited for memory change it from their threads
             if self._keeper.closed:
                 return False
             version = self._round.version

@@ -1,4 +1,4 @@
-"""What a round goes back to when it is void: what was delivered, and nothing of what was not."""
+"""Committed state of a round: the rollback point after an actor failure."""
 
 from __future__ import annotations
 
@@ -15,26 +15,26 @@ from gradquorum.core.values.receipts import ApplyStatus
 from gradquorum.targets.ray.protocol.messages import RollbackPoint, TakeKey
 
 _MAX_DELIVERED = 64
-"""So many takes are remembered as delivered, in case the coordinator dies before their takers hear of it."""
+"""The number of takes remembered as delivered, in case the coordinator dies before it has replied to them."""
 _MAX_REVERTIBLE = 64
-"""A take can be given back until so many others have come after it."""
+"""A delivery becomes final at the latest after this many later ones."""
 _MAX_ENDED = 64
-"""Of so many incarnations it is known how far they came."""
+"""The number of incarnations whose watermark is remembered."""
 
 
 class _Delivery:
-    """What was counted as delivered or discarded, in one go."""
+    """One commit: the gradients of a round that was delivered or discarded."""
 
     __slots__ = ("before", "is_final", "is_recorded", "offered", "serial")
 
     def __init__(self, serial: int, *, is_final: bool) -> None:
         self.serial = serial
-        """Of the round; see `Takes.serial`."""
+        """The serial of the round."""
         self.offered: list[tuple[Worker, int]] = []
         self.before: dict[Worker, Marks] = {}
-        """The marks of its workers before that."""
+        """Its workers' marks before the commit, for `revert`."""
         self.is_final = is_final
-        """Whether it can not be taken back any more."""
+        """Whether it can no longer be reverted."""
         self.is_recorded = False
         """Whether it outlives the coordinator."""
 
@@ -42,9 +42,8 @@ class _Delivery:
 class CommittedState:
     """The marks of what has been delivered or discarded, and the steps that go with them.
 
-    A delivery that can still be taken back, or would be forgotten if the coordinator died now, counts if the round
-    becomes void. But no worker is told of it yet: it would let go of gradients that it may have to send again. See
-    `final_marks`.
+    A delivery is provisional while it can be reverted or has not been recorded on the shards. It counts in a rollback,
+    but workers are not told of it yet: they would forget gradients that they may have to send again. See `final_marks`.
 
     Only the coordinator's event loop calls this.
     """
@@ -60,7 +59,7 @@ class CommittedState:
         self.watermark: dict[int, int] = {} if recorded is None else dict(recorded.watermark)
         """By incarnation the serial of its oldest round that was neither delivered nor discarded."""
         self._deliveries: dict[Any, _Delivery] = {}
-        """By take, in their order: the oldest that is not known for good, and all that came after it."""
+        """By take, in order: the oldest provisional delivery and all later ones."""
 
     # Deliveries
 
@@ -84,7 +83,7 @@ class CommittedState:
                 self.marks[worker] = marks.judged(sequence, ApplyStatus.ACCEPTED)
 
     def revert(self, take: TakeKey) -> bool:
-        """Count a take as not delivered after all; False if it is too late for that."""
+        """Undo the commit of a take; return False if it is final already."""
         taken_back = self._deliveries.get(take)
         if taken_back is None or taken_back.is_final:
             return False
@@ -101,7 +100,7 @@ class CommittedState:
         return True
 
     def finalize(self, take: TakeKey) -> None:
-        """Note that a take that was delivered will not be taken back."""
+        """Mark the delivery of a take as final."""
         if take in self._deliveries:
             self._deliveries[take].is_final = True
             self._trim()
@@ -115,33 +114,33 @@ class CommittedState:
             del self._deliveries[key]
 
     def load_delivered(self, takes: Iterable[TakeKey]) -> None:
-        """Let these takes, and no others, have been delivered: the rounds of all others are back."""
+        """Replace the list of delivered takes by that of a checkpoint."""
         self._delivered = deque(takes, _MAX_DELIVERED)
 
     @property
     def delivered(self) -> tuple[TakeKey, ...]:
-        """The last takes that were."""
+        """The most recently delivered takes."""
         return tuple(self._delivered)
 
     def was_delivered(self, take: TakeKey) -> bool:
         """Whether a take has been delivered, as far as that is remembered."""
         return take in self._delivered
 
-    # What is known for good
+    # Final deliveries, as reported to workers
 
     def final_marks(self, worker: Worker) -> Marks | None:
-        """Return the marks of those gradients of a worker that have been delivered or discarded for good."""
+        """Return a worker's marks without the provisional deliveries."""
         for delivery in self._deliveries.values():
             if worker in delivery.before:
                 return delivery.before[worker]
         return self.marks.get(worker)
 
     def final_watermark(self, serial: int) -> int:
-        """Return the serial of the oldest round not known to be delivered, given that of the oldest in the round."""
+        """Return the serial of the oldest round that is provisional or undelivered, given the oldest undelivered."""
         return min([serial, *[delivery.serial for delivery in self._deliveries.values()]])
 
     def provisional_of(self, worker: Worker) -> dict[int, int]:
-        """Return the sequences of a worker that were delivered, but not for good, with the serials of their rounds."""
+        """Return a worker's provisionally delivered sequences, with the serials of their rounds."""
         return {
             sequence: delivery.serial
             for delivery in self._deliveries.values()
@@ -152,7 +151,7 @@ class CommittedState:
     # Records
 
     def capture(self, host: RoundHost, keeper: Handle) -> None:
-        """Note the steps and the members of a round; its step goes back to that of the oldest round not delivered."""
+        """Copy the steps and members from the round. The step is that of the oldest undelivered round."""
         snapshot = host.round.snapshot(keeper)
         self._step = min((batch.step for batch in snapshot.undelivered), default=snapshot.step)
         self._published, self._members = snapshot.published_step, snapshot.members
@@ -162,9 +161,9 @@ class CommittedState:
             del self.watermark[next(iter(self.watermark))]
 
     def record(self) -> tuple[RollbackPoint, list[Any]]:
-        """Return what the shards are to keep, and what to tell `recorded` once one of them does.
+        """Return a new rollback point, and the deliveries to pass to `mark_recorded` once it is stored.
 
-        It is all of it, as what is sent may arrive in another order.
+        It is the full state, never a delta, because calls may arrive out of order.
         """
         self._version += 1
         recorded = RollbackPoint(
@@ -180,24 +179,24 @@ class CommittedState:
         return recorded, [delivery for delivery in self._deliveries.values() if not delivery.is_recorded]
 
     def mark_recorded(self, deliveries: Iterable[Any]) -> None:
-        """Note that these outlive the coordinator."""
+        """Mark deliveries as stored outside the coordinator."""
         for delivery in deliveries:
             delivery.is_recorded = True
         self._trim()
 
     def begin(self) -> None:
-        """Note that an incarnation has begun with what is here: none of it can be taken back."""
+        """Make all deliveries final: a new incarnation has begun from them."""
         self._deliveries.clear()
 
     def snapshot(self, num_members: int) -> Snapshot:
-        """Return a round without gradients, to begin with."""
+        """Return the empty round with which an incarnation begins."""
         nothing: Any = (None,) * num_members
         return Snapshot(
             self._step, self._published, 0, [], 0, nothing, {}, (), [], dict(self.marks), dict(self._members)
         )
 
     def adopt(self, snapshot: Snapshot) -> None:
-        """Let all that a snapshot has judged count as delivered: what it holds is still where it was loaded from."""
+        """Commit the marks of a loaded snapshot. Its gradients need no resending: the user can load it again."""
         self.marks = dict(snapshot.marks)
 
 

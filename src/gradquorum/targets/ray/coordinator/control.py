@@ -1,4 +1,4 @@
-"""What the coordinator answers about its round, by the names under which handles ask."""
+"""The coordinator's side of control operations, membership and snapshots."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from gradquorum.targets.ray.protocol.messages import Void, WorkerProgress
 
 
 class ControlHandler:
-    """All is the round's own. Nothing here changes after `__init__`."""
+    """Serves the calls other than applies and takes. Only the coordinator's event loop calls this."""
 
     def __init__(self, recovery: Recovery, leases: Leases) -> None:
         self._recovery = recovery

@@ -1,4 +1,4 @@
-"""The lives of a round: it begins anew, from what was delivered, whenever a shard or the coordinator dies."""
+"""Recovery from actor failures: each one ends an incarnation, and the next starts from the committed state."""
 
 from __future__ import annotations
 
@@ -26,18 +26,21 @@ from gradquorum.targets.ray.protocol.messages import Key, Void
 
 _RETRY_SECONDS = 0.1
 _LOCK_SECONDS, _NEW_LOCK_SECONDS = 120.0, 5.0
-"""How long the file of a round may be locked by a predecessor that was killed, and for how long it is for a new one.
+"""How long a restarted coordinator, and a new one, wait for a killed predecessor's lock on the checkpoint file.
 
 On NFS the locks of a node that died last for its lease, by default 90 s.
 """
 _RECONNECT_SECONDS = 60.0
-"""How long after the coordinator was restarted a process may come back to it, at the latest with its next call."""
+"""How long clients have to reconnect to a restarted coordinator."""
 
 _logger = logging.getLogger("gradquorum")
 
 
 class Recovery:
-    """The round as it lives now. Only the coordinator's event loop calls this; what is public here changes with it."""
+    """The current incarnation of the round, and the rollback to the next one.
+
+    Only the coordinator's event loop calls this. The public attributes are replaced with each incarnation.
+    """
 
     def __init__(
         self,
@@ -54,25 +57,25 @@ class Recovery:
         self._threads = threads
         self._sessions = sessions
         self.checkpoint = checkpoint
-        """Where the round is kept beyond all actors, if it is."""
+        """The round's file, with ``durability="checkpoint"``."""
         self.writer: CheckpointWriter | None = None
-        """What saves this incarnation, if it is kept."""
+        """Saves this incarnation to that file."""
         self._beginning: asyncio.Future[None] | None = None
         self._watches: list[asyncio.Future[None]] = []
         self._tasks: set[asyncio.Future[Any]] = set()
         self._unneeded: dict[int, list[Key]] = {}
-        """By shard: what it is to let go of when it has answered."""
+        """By shard, the keys to free once its current `free` call has returned."""
         self._freeing: set[int] = set()
-        """The shards that are being told of others."""
+        """The shards with a `free` call under way."""
         self.reason = "the coordinator was restarted"
         """Why the incarnation before this one ended."""
         self._must_begin_again = False
         """Whether a shard has died while an incarnation was beginning, which then begins again."""
         self._has_begun = False
         self._reconnected_by = 0.0
-        """When those who are there will have come back to us."""
+        """The time by which all live clients will have reconnected."""
         self.is_lost = False
-        """Whether there is nothing to begin from."""
+        """Whether recovery has failed for good: there is no state to start from."""
         self.incarnation = 0
         self.committed: CommittedState
         self.shards: Shards
@@ -81,10 +84,10 @@ class Recovery:
         """The coordinator's own handle: the round outlives processes that die."""
 
     async def ready(self, timeout: float | None = None) -> None:
-        """Wait until the round is there. The first time that takes what it takes: a cluster may have to grow.
+        """Wait until an incarnation has begun. The first one has no time limit: a cluster may have to grow.
 
         Raises:
-            UnavailableError: it was there, and does not come back in so many seconds.
+            UnavailableError: a later one has not begun within the timeout.
         """
         if self._beginning is None:
             self._beginning = asyncio.ensure_future(self._begin_first())
@@ -111,7 +114,7 @@ class Recovery:
         try:
             await self._begin(CommittedState(max(known, key=lambda recorded: recorded[:2], default=None)))
         except Exception:
-            self.is_lost = True  # its file does not fit, or cannot be read: whoever comes next begins anew
+            self.is_lost = True  # its file does not fit or cannot be read; the next client creates a new coordinator
             raise
 
     def roll_back(self, reason: str) -> None:
@@ -124,20 +127,20 @@ class Recovery:
         self.committed.capture(self.host, self.keeper)
         self.incarnation += 1
         self._beginning = asyncio.ensure_future(self._begin(self.committed))
-        self.host.round.close(self.keeper, for_all=True)  # who waits hears that its incarnation is over
+        self.host.round.close(self.keeper, for_all=True)  # wakes the waiting calls, which then answer `Void`
 
     @property
     def was_just_restarted(self) -> bool:
-        """Whether the coordinator was restarted so lately that processes may not have heard of it."""
+        """Whether the coordinator was restarted so recently that clients may not have reconnected yet."""
         return monotonic() < self._reconnected_by
 
     @property
     def has_undelivered(self) -> bool:
-        """Whether a round has been detached that has not arrived yet."""
+        """Whether a round has been detached for a take, but not delivered yet."""
         return self._has_begun and self.host.round.oldest_serial < self.host.round.serial
 
     def stop(self) -> None:
-        """Watch the shards no more."""
+        """Stop watching the shards."""
         for watch in self._watches:
             watch.cancel()
 
@@ -149,7 +152,7 @@ class Recovery:
 
         self.committed = committed
         while True:
-            # By the clock, so that no two are the same even if nobody is left who knows of the one before.
+            # From the clock, so that numbers never repeat, even if no actor remembers the previous one.
             committed.incarnation = self.incarnation = max(self.incarnation, committed.incarnation + 1, time.time_ns())
             self._watch_all()  # before they begin: else one that dies at once would be missed
             await self._call_all("begin", committed.record()[0])
@@ -185,7 +188,7 @@ class Recovery:
                 session.handles[number] = handle
 
     async def _restored(self) -> bool:
-        """Put what was saved in the place of a new round; False if nothing was, or is."""
+        """Load the checkpoint file into the new round; return False if there is none."""
         if self.checkpoint is None:
             return False
         loop = asyncio.get_running_loop()
@@ -204,10 +207,10 @@ class Recovery:
         return True
 
     async def save(self) -> bool:
-        """Have the round in its file, if it has one, before anybody hears of a change; then return True.
+        """Save the round to its file, if it has one. Call this before replying to a change.
 
-        False if the incarnation ended before that. The next one begins without the change: who asked for it is answered
-        by `void`, and asks again.
+        Returns False if the incarnation ended first. The next one starts without the change, so the caller replies
+        `Void` and the client retries.
 
         Raises:
             UnavailableError: it could not be saved.
@@ -215,7 +218,7 @@ class Recovery:
         return self.writer is None or await self.writer.save()
 
     async def _call_all(self, method: str, *arguments: Any) -> list[Any]:
-        """Make a call to all shards, again and again to those that are being restarted."""
+        """Call all shards, retrying those that are being restarted."""
         return list(await asyncio.gather(*[self._call_with_retry(actor, method, *arguments) for actor in self._actors]))
 
     async def _call_with_retry(self, actor: Any, method: str, *arguments: Any) -> Any:
@@ -241,7 +244,7 @@ class Recovery:
             self.roll_back(f"shard {index} has died ({type(error).__name__})")
 
     async def check(self) -> None:
-        """Ask the shards whether they are those that have begun, as somebody could not work with them."""
+        """Roll back if a shard has died or restarted. Called when a call to one has failed."""
         calls = [actor.rollback_point.remote() for actor in self._actors]
         incarnation = self.incarnation
         answers = await asyncio.gather(*[_awaited(call) for call in calls], return_exceptions=True)
@@ -251,9 +254,9 @@ class Recovery:
             await self.ready()
 
     async def record(self) -> bool:
-        """Have the shards, or the file, keep what has been delivered; return True when they do, False as for `save`.
+        """Persist the committed state on the shards, or in the file. Returns False as `save` does.
 
-        Nothing goes back to what a round was that has been closed: then there is nothing to keep.
+        A closed round is never rolled back, so it needs no record.
         """
         if self.keeper.closed:
             return True
@@ -270,19 +273,19 @@ class Recovery:
         if any(type(answer) is Void or isinstance(answer, BaseException) for answer in answers):
             if recorded.incarnation == self.incarnation:
                 self.roll_back("a shard has died or was restarted")
-            await self.ready()  # to begin is to record, too
+            await self.ready()  # beginning an incarnation records the state, too
         else:
             committed.mark_recorded(deliveries)
         return True
 
-    # For calls
+    # Helpers of the remote methods
 
     def void(self) -> Void:
         """Return the answer to a call about an incarnation that is over."""
         return Void(self.reason)
 
     async def in_thread(self, call: Callable[..., Any], *arguments: Any) -> Any:
-        """Make a call that may wait. If the incarnation ends meanwhile, that is the answer."""
+        """Run a blocking call in a thread. Return `Void` if it fails because the incarnation has ended."""
         incarnation = self.incarnation
         try:
             return await asyncio.get_running_loop().run_in_executor(self._threads, call, *arguments)
@@ -293,7 +296,7 @@ class Recovery:
                 return self.void()
             raise
 
-    # What shards may let go of
+    # Freeing rows on the shards
 
     def flush(self) -> None:
         """Tell the shards which keys nobody refers to any more."""
@@ -309,7 +312,7 @@ class Recovery:
             self._spawn(self._free(shard, self._actors[shard].free.remote(self._unneeded.pop(shard))))
 
     async def _free(self, shard: int, call: Any) -> None:
-        """Wait until a shard has let go of some keys; what comes up meanwhile goes together."""
+        """Wait for a shard's `free` call, then send the keys that have gathered meanwhile as one batch."""
         try:
             await _ignore_death(call)
             while keys := self._unneeded.pop(shard, None):
@@ -318,18 +321,18 @@ class Recovery:
             self._freeing.discard(shard)
 
     def forget_worker(self, worker: Worker) -> None:
-        """Let no session bring a worker that has left into the next incarnation."""
+        """Remove a worker from all sessions, so that the next incarnation does not rejoin it."""
         for session in self._sessions.values():
             session.workers.discard(worker)
 
     def forget_session(self, token: bytes) -> None:
-        """Have the shards let go of what a process that has ended had not offered."""
+        """Have the shards free the rows that an ended process had sent but not offered."""
         kept = [key for key in self.shards.pins if key[0] == token]
         for actor in self._actors:
             self._spawn(_ignore_death(actor.end_session.remote(token, kept)))
 
     def _spawn(self, call: Coroutine[Any, Any, None]) -> None:
-        """Let a call be made without waiting for it."""
+        """Run a coroutine in the background, holding a reference until it is done."""
         task = asyncio.ensure_future(call)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

@@ -1,7 +1,7 @@
-"""The reducers of a coordinator: they do no arithmetic, they say which shard has to do which.
+"""The coordinator's reducers and compactor, which plan the arithmetic and leave it to the shards.
 
-To `RoundHost` they are reducers like any others. A block is a note of where some rows are, and merging a log is making
-a plan of it. What needs an answer from the shards is asked for through `Shards.call`, which waits.
+`RoundHost` uses them like local ones. A block is a reference to rows on the shards, and merging a log makes a `Plan`.
+Methods that need the shards' replies block in `Shards.call`, so they run in threads.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _logger = logging.getLogger("gradquorum")
 
 
 class Pin:
-    """Keeps what the shards hold under a key: they are told to let go of it when nothing refers to this any more."""
+    """Keeps a key's rows on the shards: when the pin is garbage collected, the key is queued for freeing."""
 
     __slots__ = ("__weakref__", "key")
 
@@ -41,7 +41,7 @@ class Pin:
 
 
 class RemoteBlock:
-    """Where the rows of one member of one gradient are, or those of a merged prefix of a log."""
+    """A reference to the rows of one member of a gradient, or of a compacted prefix of a log."""
 
     __slots__ = ("entry", "finite", "num_bytes", "offered", "pin", "row_shape")
 
@@ -76,19 +76,21 @@ class Shards:
         bounds: tuple[int, ...] | None,
         wait: Callable[[Sequence[Any]], list[Any]],
     ) -> None:
-        """Note who the shards are; `wait` waits for calls to them and returns their answers."""
+        """`wait` blocks on calls to the actors and returns their replies."""
         self.actors = tuple(actors)
         self.incarnation = incarnation
         self.bounds = bounds
         self.freed: deque[tuple[Key, tuple[int, ...]]] = deque()
         """Keys that nobody refers to any more. Appended to by finalizers, in any thread."""
         self.pins: weakref.WeakValueDictionary[Key, Pin] = weakref.WeakValueDictionary()
-        """Of all that has been offered and is referred to."""
+        """The live pins of offered gradients."""
         self._wait = wait
-        self._numbers = itertools.count(incarnation)  # no number of an incarnation before
+        self._numbers = itertools.count(
+            incarnation
+        )  # incarnations are nanoseconds, so keys of earlier ones do not repeat
 
     def offered(self, key: Key, shards: tuple[int, ...]) -> Pin:
-        """Return what keeps a key that has just been offered."""
+        """Return a new pin for a key that has just been offered."""
         pin = self.pins[key] = Pin(key, shards, self.freed)
         return pin
 
@@ -111,7 +113,7 @@ class Shards:
         return self.call_some(self.indices, method, *arguments)
 
     def call_some(self, shards: Sequence[int], method: str, *arguments: Any) -> list[Any]:
-        """Do the same with some shards, by index."""
+        """Like `call`, for the shards with these indices."""
         actors = [self.actors[shard] for shard in shards]
         return self.answers([getattr(actor, method).remote(self.incarnation, *arguments) for actor in actors])
 
@@ -145,7 +147,7 @@ class RemoteReducer:
     def block(
         self, content: OfferedContent, *, weight: float = 1.0, lend: bool = False, check_finite: bool = False
     ) -> RemoteBlock:
-        """Note where a member of a gradient is. Whoever put it there has looked at it."""
+        """Return a reference to one member of a gradient. The sender has validated the values."""
         return RemoteBlock(
             Entry(content.key, weight, content.shards),
             content.num_bytes,
@@ -156,28 +158,28 @@ class RemoteReducer:
         )
 
     def merge(self, blocks: Sequence[RemoteBlock], shape: tuple[int, ...], num_gradients: int) -> Plan:
-        """Return what the shards have to merge, in order."""
+        """Return the plan for merging these blocks, in order."""
         return Plan(self._member, tuple([block.entry for block in blocks]), shape, num_gradients)
 
     def log(self, blocks: Sequence[RemoteBlock]) -> Plan:
-        """Return a plan for blocks whose row shape is theirs."""
+        """Return a plan with the row shape of the blocks themselves."""
         shape = next((block.row_shape for block in blocks if block.row_shape is not None), ())
         return self.merge(blocks, shape, len(blocks))
 
     def compacted(self, blocks: Sequence[RemoteBlock], pin: Pin, num_bytes: int) -> RemoteBlock:
-        """Note where the shards hold what blocks come to, under the key of a lease."""
+        """Return a reference to the compaction of `blocks`, which the shards hold under the pin's key."""
         offered = tuple(itertools.chain.from_iterable(block.offered for block in blocks))
         where = None if self._is_sparse else (self._home,)
         return RemoteBlock(Entry(pin.key, 1.0, where), num_bytes, pin, self.log(blocks).shape, offered)
 
     def export_block(self, block: RemoteBlock) -> SparseParts | DenseParts:
-        """Fetch what a block holds. Waits."""
+        """Fetch a block's content from the shards. Blocks the thread."""
         parts = [part for (part,) in self._shards.call("export", self.log([block]))]
         found: SparseParts | DenseParts = _joined(parts) if self._is_sparse else parts[self._home]
         return found
 
     def import_block(self, parts: SparseParts | DenseParts, num_gradients: int) -> RemoteBlock:
-        """Have the shards hold a block of that content. Waits."""
+        """Store a block with that content on the shards. Blocks the thread."""
         shards, key = self._shards, self._shards.new_key()
         pin = Pin(key, shards.indices, shards.freed)
         where = shards.indices if isinstance(parts, SparseParts) else (self._home,)
@@ -195,14 +197,17 @@ class RemoteReducer:
 def compacted(
     shards: Shards, reducers: Sequence[RemoteReducer], logs: Sequence[list[RemoteBlock]], num_bytes: int, growth: float
 ) -> tuple[tuple[RemoteBlock, ...] | None, int]:
-    """Do what `Compactor._merged_logs` does, in one call to all shards if they are of one mind. Waits."""
+    """Compact logs on the shards, with the result of `Compactor._merged_logs`. Blocks the thread.
+
+    Each shard first decides by its own rows. If compaction pays overall, a second call forces those that declined.
+    """
     key = shards.new_key()
     pin = Pin(key, shards.indices, shards.freed)
     plans = pack_plans([reducer.log(log) for reducer, log in zip(reducers, logs, strict=True)])
     answers = dict(zip(shards.indices, shards.call("compact", plans, key, growth), strict=True))
     distinct = sum(distinct for distinct, _ in answers.values())
     if num_bytes <= growth * distinct:
-        return None, distinct  # what some may hold is freed with the lease
+        return None, distinct  # blocks that some shards have made are freed with the pin
     others = [shard for shard, (_, sizes) in answers.items() if sizes is None]
     answers |= zip(others, shards.call_some(others, "compact", plans, key, None), strict=True)
     by_member = [sum(sizes) for sizes in zip(*[sizes for _, sizes in answers.values()], strict=True)]
@@ -242,7 +247,7 @@ def _joined(each: Sequence[SparseParts]) -> SparseParts:
 
 
 class RemoteCompactor(Compactor):
-    """Compacts in a thread: that waits for the shards."""
+    """Compacts in a background thread, because it has to wait for the shards."""
 
     def __init__(self, spec: RoundSpec, reducers: Sequence[RemoteReducer], shards: Shards, threads: Executor) -> None:
         super().__init__(spec, reducers)
@@ -269,4 +274,4 @@ class RemoteCompactor(Compactor):
             self._is_compacting = False
             return
         self._is_compacting = False
-        self.look(round_)  # at what came after the last look
+        self.look(round_)  # gradients may have arrived meanwhile

@@ -1,4 +1,4 @@
-"""What the coordinator knows of one process: its handles, its takes, and the workers that are live over it."""
+"""The coordinator's record of one client process: its handles, takes and workers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _MAX_CANCELLED = 1024
 
 
 class Take:
-    """One take of a session, until it has been delivered for good."""
+    """One take of a session, until its delivery is final."""
 
     def __init__(self, ticket: Ticket, decided: asyncio.Event, deadline: Deadline, incarnation: int) -> None:
         self.ticket = ticket
@@ -23,7 +23,7 @@ class Take:
         self.incarnation = incarnation
         self.withdrawn = False
         self.delivered = False
-        """Whether its taker has said that it has the result. Until it takes again it may still give it back."""
+        """Whether the taker has acknowledged the result. It may still give it back until its next take."""
         self.is_answered = False
         """Whether that has been recorded, too. Before that, the taker cannot have returned it."""
 
@@ -38,17 +38,17 @@ class Session:
         self.cancelled: deque[int] = deque(maxlen=_MAX_CANCELLED)
         """Numbers of takes and gradients that were cancelled before they arrived: Ray may reorder calls."""
         self.waiting: dict[int, Deadline] = {}
-        """How long the gradients that may wait for room do so, by the number of their key."""
+        """The deadlines of the offers that may be waiting for memory, by the number in their key."""
         self.workers: set[Worker] = set()
         self.ended = asyncio.Event()
         self.watch: asyncio.Future[Any] | None = None
 
     def forget_take(self, number: int) -> None:
-        """Let go of a round that has arrived: it cannot be given back any more."""
+        """Release a delivered round, which then cannot be given back."""
         self.takes.pop(number).ticket.batch = None
 
     def forget_delivered(self) -> list[int]:
-        """Let go of all rounds that have arrived, and return the numbers of their takes."""
+        """Release all delivered rounds, and return the numbers of their takes."""
         numbers = [number for number, take in self.takes.items() if take.is_answered]
         for number in numbers:
             self.forget_take(number)

@@ -1,4 +1,4 @@
-"""The takes of a round, as the coordinator sees them: until their takers have said that they have the result."""
+"""The coordinator's side of a take: from the queue to the taker's acknowledgement."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class TakeQueue:
         timeout: float | None,
         exact: bool,
     ) -> None:
-        """Put a take in the queue, unless it is there, as a call was lost, or has been given up already."""
+        """Put a take in the queue, unless this is a retry of one that is there, or it has been cancelled."""
         if take in session.takes or take in session.cancelled:
             return
         self._finalize(session)
@@ -46,11 +46,11 @@ class TakeQueue:
         session.takes[take] = Take(ticket, decided, Deadline(timeout), self._recovery.incarnation)
 
     async def wait(self, token: bytes, number: int) -> Any:
-        """Wait for a take that is in the queue; None if it is withdrawn or given up."""
+        """Wait for a queued take; return None if it is withdrawn or cancelled."""
         session = self._sessions.get(token)
         take = None if session is None else session.takes.get(number)
         if session is not None and take is None and number in session.cancelled:
-            return None  # by void it would be put in the queue again, and again
+            return None  # `Void` would make the client queue it again, without end
         if session is None or take is None:
             return Void(self._recovery.reason, began=True)
         host, ticket = self._recovery.host, take.ticket
@@ -83,7 +83,7 @@ class TakeQueue:
         if session is not None and take is None and self._recovery.checkpoint is not None:
             if self._recovery.committed.was_delivered((token, number)):
                 return False
-            session.cancelled.append(number)  # a shard has died: it is about to come into the new queue
+            session.cancelled.append(number)  # after a rollback, the client is about to queue it again
             return True
         if take is None or take.incarnation != self._recovery.incarnation:
             return False
@@ -93,9 +93,9 @@ class TakeQueue:
         return take.withdrawn
 
     async def deliver(self, token: bytes, number: int, final: bool) -> Void | None:
-        """Record that a round has arrived. Unless that is final, it can be given back until the next take."""
+        """Commit a round that its taker has received. Unless `final`, it can be given back until the next take."""
         if self._recovery.committed.was_delivered((token, number)):
-            return await self._recorded()  # the call before this one may not have come so far
+            return await self._recorded()  # a retry: the first call may not have recorded it yet
         session = self._sessions.get(token)
         take = None if session is None else session.takes.get(number)
         if (
@@ -121,19 +121,19 @@ class TakeQueue:
         return None if await self._recovery.record() else self._recovery.void()
 
     def _finalize(self, session: Session) -> None:
-        """Let go of all rounds of a session that have arrived."""
+        """Make a session's acknowledged deliveries final."""
         for number in session.forget_delivered():
             self._recovery.committed.finalize((session.token, number))
 
     def end_session(self, session: Session) -> None:
-        """Keep the rounds of a process that has died for the next takes, but for those that had arrived."""
+        """Keep the undelivered rounds of a dead process for the next takes."""
         self._finalize(session)
         for take in session.takes.values():
             if take.incarnation == self._recovery.incarnation:
                 self._recovery.host.round.abandoned.append(take.ticket)
 
     async def give_back(self, token: bytes, number: int) -> bool | Void:
-        """Keep a round for the next take: it did not arrive, or was lost by who had received it.
+        """Keep a round for the next take: its taker did not receive it, or was interrupted afterwards.
 
         Returns:
             False if it is too late: the round counts as delivered.

@@ -1,7 +1,6 @@
-"""How gradients, offers and their answers travel: as typed msgpack, and buffers beside it.
+"""Serialization of rows, offers, receipts and plans: typed msgpack, with the arrays' buffers beside it.
 
-Ray passes bytes on as they are. It would pickle each record by itself, through Python, which costs more than to judge
-a gradient.
+Ray passes bytes through unchanged. Records it would pickle one by one, which costs more than judging a gradient.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ _CODES = {status: code for code, status in enumerate(STATUSES)}
 
 
 class _PartMetadata(NamedTuple):
-    """A `PartMetadata`, as it travels."""
+    """The wire form of a `PartMetadata`."""
 
     shards: tuple[int, ...]
     num_bytes: int
@@ -51,7 +50,7 @@ class _PartMetadata(NamedTuple):
 
 
 class _Offer(NamedTuple):
-    """The number of a gradient, who holds it, its `ApplyOptions`, and what is told of each member."""
+    """The wire form of an `Offer`: its number, its shards, its `ApplyOptions` and each member's metadata."""
 
     number: int
     shards: tuple[int, ...]
@@ -94,7 +93,7 @@ _decode_rows = msgpack.Decoder(list[tuple[int, list[_Part]]]).decode
 
 
 def pack_offers(prepared: Sequence[Prepared]) -> bytes:
-    """Return as bytes what the coordinator is told of gradients of one session."""
+    """Serialize the offers of one session's gradients."""
     return _encode([_offer(one) for one in prepared])
 
 
@@ -113,7 +112,7 @@ def _metadata(metadata: PartMetadata) -> _PartMetadata:
 
 
 def unpack_offers(session: bytes, data: bytes) -> list[Offer]:
-    """Return the offers that a session has packed."""
+    """Deserialize the result of `pack_offers`."""
     offers = []
     for one in _decode_offers(data):
         key, worker = (session, one.number), None if one.worker is None else from_worker(one.worker)
@@ -128,7 +127,7 @@ def unpack_offers(session: bytes, data: bytes) -> list[Offer]:
 
 
 def pack_judged(answers: list[Judged | Failure | Void]) -> PackedAnswers:
-    """Return what became of offers: as bytes if all were judged, else as it is, as Ray carries all errors."""
+    """Serialize the answers to offers. A list with a `Failure` or `Void` in it is left for Ray to pickle."""
     packed = []
     for answer in answers:
         if not isinstance(answer, Judged):
@@ -141,7 +140,7 @@ def pack_judged(answers: list[Judged | Failure | Void]) -> PackedAnswers:
 
 
 def unpack_judged(packed: PackedAnswers) -> list[Any]:
-    """Return the answers that a coordinator has packed; only of several gradients one may be `Void`."""
+    """Deserialize the result of `pack_judged`. If all answers are `Void`, the coordinator sends one `Void` instead."""
     if not isinstance(packed, bytes):
         return packed
     answers = []
@@ -152,17 +151,17 @@ def unpack_judged(packed: PackedAnswers) -> list[Any]:
 
 
 def pack_plans(plans: Sequence[Plan]) -> bytes:
-    """Return plans as bytes."""
+    """Serialize plans."""
     return _encode(plans)
 
 
 def unpack_plans(data: bytes) -> list[Plan]:
-    """Return the plans that were packed."""
+    """Deserialize the result of `pack_plans`."""
     return _decode_plans(data)
 
 
 def pack_rows(items: Sequence[tuple[int, Mapping[int, Part]]]) -> tuple[bytes, list[PickleBuffer]]:
-    """Return rows of one session as bytes and, apart from them and not copied, the buffers that they lie in.
+    """Serialize rows of one session: a header, and their buffers, which are not copied.
 
     Each item is the number of a gradient, and its parts by member.
     """
@@ -177,7 +176,7 @@ def pack_rows(items: Sequence[tuple[int, Mapping[int, Part]]]) -> tuple[bytes, l
 def unpack_rows(
     session: bytes, data: bytes, buffers: Sequence[Any], dtypes: Sequence[np.dtype[Any]]
 ) -> dict[Key, dict[int, Rows]]:
-    """Return the rows that a session has packed, by key and member: their arrays lie in the buffers.
+    """Deserialize the result of `pack_rows`, by key and member. The arrays are views of the buffers.
 
     `dtypes` are those of the members.
     """
@@ -199,5 +198,5 @@ def _rows(num_rows: int | None, shape: tuple[int, ...], buffers: Sequence[Any], 
 
 
 def _array(shape: tuple[int, ...], dtype: np.dtype[Any], buffer: Any = None, begin: int = 0) -> NDArray[Any]:
-    """Return an array that lies in a buffer, from so many bytes on; one of no elements lies nowhere."""
+    """Return a view of a buffer from byte `begin` on. An empty array needs no buffer."""
     return np.empty(shape, dtype) if 0 in shape else np.ndarray(shape, dtype, buffer, begin)

@@ -1,8 +1,8 @@
-"""What handles, coordinator and shards say to each other. Ray carries it; nobody else speaks it.
+"""The messages between clients, the coordinator and the shards.
 
 A gradient travels in two halves. Its rows go to the shards, as `Rows`, under a `Key`; once all of them are there, an
-`Offer` goes to the coordinator, which judges it without ever seeing a value. What a take is to get comes back as a
-`Plan` for each member, which the taker has the shards carry out.
+`Offer` goes to the coordinator, which judges it without ever seeing a value. A take is answered with a `Plan` for each
+member, which the taker has the shards merge.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt
 
 Key = tuple[bytes, int]
-"""The session of who put it there, and a number that the session uses once."""
+"""The sender's session, and a number that is unique within it."""
 TakeKey = tuple[bytes, int]
 """A session, and the number that it gave to one of its takes."""
 
 
 class Rows(NamedTuple):
-    """What one shard holds of one gradient for one member."""
+    """One shard's rows of one member of a gradient."""
 
     indices: Any
     """int64 `[n]`; None for a dense member."""
@@ -32,21 +32,21 @@ class Rows(NamedTuple):
 
 
 class Part(NamedTuple):
-    """What one shard is sent of one gradient for one member."""
+    """The serialized form of `Rows`."""
 
     num_rows: int | None
     """None for a dense member."""
     shape: tuple[int, ...]
     """Of a row; dense: of the array."""
     buffers: tuple[Any, ...]
-    """All export bytes. Sparse: `PackedRows.memory`, or the ids and the values; dense: the values. None of nothing."""
+    """Sparse: `PackedRows.memory`, or the ids and the values. Dense: the values. Empty arrays are left out."""
 
 
 class PartMetadata(NamedTuple):
-    """What the coordinator is told of one member of a gradient."""
+    """The coordinator's view of one member of a gradient: everything but the values."""
 
     shards: tuple[int, ...]
-    """Those that hold some of it."""
+    """The shards that hold some of its rows."""
     num_bytes: int
     finite: bool
     late_error: str | None
@@ -57,13 +57,13 @@ class Prepared(NamedTuple):
     """One gradient, ready to be sent."""
 
     number: int
-    """Of its key."""
+    """The number in its `Key`."""
     metadata: tuple[PartMetadata, ...]
     options: ApplyOptions
     parts: Mapping[int, Mapping[int, Part]]
     """By shard and member."""
     deadline: Deadline | None = None
-    """Of the timeout of its terms, however often it is offered."""
+    """The end of its timeout, across retries."""
 
 
 class OfferedPart(NamedTuple):
@@ -76,11 +76,11 @@ class OfferedPart(NamedTuple):
 
 
 class OfferedContent(NamedTuple):
-    """Where the rows of one member of a gradient are."""
+    """The location and size of one member of a gradient."""
 
     key: Key
     shards: tuple[int, ...]
-    """Those that hold some of it."""
+    """The shards that hold some of its rows."""
     num_bytes: int
     finite: bool
     row_shape: tuple[int, ...] | None
@@ -93,7 +93,7 @@ class Offer(NamedTuple):
 
     key: Key
     shards: tuple[int, ...]
-    """Those that hold any of it."""
+    """The shards that hold rows of any member."""
     parts: tuple[OfferedPart, ...]
     options: ApplyOptions
 
@@ -104,11 +104,11 @@ class Entry(NamedTuple):
     key: Key
     weight: float
     shards: tuple[int, ...] | None
-    """Those that hold some of it; None if all do, as they do of what was compacted."""
+    """The shards that hold some of its rows; None for all, as after a compaction."""
 
 
 class Plan(NamedTuple):
-    """What is to be merged for one member, in that order."""
+    """The blocks to merge for one member, in order."""
 
     member: int
     entries: tuple[Entry, ...]
@@ -128,7 +128,7 @@ class Detached(NamedTuple):
 
 
 class Opened(NamedTuple):
-    """What a new handle needs to know."""
+    """The reply to opening a handle."""
 
     engine_name: str
     spec: Any
@@ -138,7 +138,7 @@ class Opened(NamedTuple):
     bounds: tuple[int, ...] | None
     """As for `parts_of`."""
     num_workers: int
-    """Those that were live already."""
+    """The number of workers that were live already."""
 
 
 class Judged(NamedTuple):
@@ -146,32 +146,32 @@ class Judged(NamedTuple):
 
     receipt: ApplyReceipt
     serial: int
-    """Counts the rounds: the one that the gradient was judged for."""
+    """The serial of the round for which the gradient was judged."""
     watermark: int
-    """That of the oldest round which is not known to be delivered or discarded for good."""
+    """The serial of the oldest round whose delivery or discard is not final yet."""
     marks: Marks | None
-    """Of those gradients of its worker that have been delivered or discarded for good."""
+    """The marks of its worker's gradients whose delivery or discard is final."""
 
 
 class WorkerProgress(NamedTuple):
-    """How far a worker has come, for whoever goes on as that worker."""
+    """A worker's progress, for a process that takes over as that worker."""
 
     sequence: int
-    """The highest that was judged, -1 if there is none."""
+    """The highest sequence that was judged, or -1."""
     undelivered: Mapping[int, int]
-    """What was accepted and is not known to be delivered for good: the serials of the rounds by sequence."""
+    """The accepted gradients whose delivery is not final: the serial of the round, by sequence."""
     incarnation: int
 
 
 class RollbackPoint(NamedTuple):
-    """What a round goes back to when it is void. Every shard has it, so that it outlives the coordinator."""
+    """The state to which a void round returns. Every shard has a copy, so that it outlives the coordinator."""
 
     incarnation: int
     version: int
     step: int
     published_step: int
     marks: Mapping[Worker, Marks]
-    """Of what has been delivered or discarded."""
+    """The marks of the gradients that were delivered or discarded."""
     members: Mapping[Worker, bool]
     delivered: tuple[TakeKey, ...]
     """The last takes that were delivered."""
@@ -180,26 +180,26 @@ class RollbackPoint(NamedTuple):
 
 
 class Resumed(NamedTuple):
-    """What a handle needs to know of a round that was void."""
+    """The reply to a client that resumes after a rollback."""
 
     incarnation: int
     reason: str
     marks: Mapping[Worker, Marks]
-    """Of the workers asked about: what has been delivered or discarded, or is safe."""
+    """For the workers asked about, the marks of the gradients that were delivered or discarded."""
     watermark: int | None
-    """The serial of the oldest round of the incarnation asked about that was neither; None if that is not known."""
+    """The serial of the oldest round that was lost with the client's last incarnation; None if unknown."""
     is_durable: bool
-    """Whether nothing is ever lost."""
+    """Whether the round has a checkpoint file, so that nothing was lost."""
 
 
 class Failure(NamedTuple):
-    """An error as it travels: Ray would log and wrap one that is raised."""
+    """An error returned as a value: Ray would log and wrap one that is raised."""
 
     error: BaseException
 
 
 class Void(NamedTuple):
-    """The answer to whoever speaks to, or of, an incarnation that is over."""
+    """The reply to a call whose incarnation has ended."""
 
     reason: str
     began: bool = False

@@ -1,4 +1,4 @@
-"""Which shard holds a dense member, and how the results of all shards become one."""
+"""Placement of dense members on shards, and the joining of the shards' results."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def dense_shard(member: int, num_shards: int) -> int:
 
 
 def owned_copy(array: NDArray[Any], dtype: np.dtype[Any]) -> NDArray[Any]:
-    """Return a copy of an array of Ray's, which is read only and whose dtype, having travelled, is not NumPy's own."""
+    """Return a writable copy of an array from Ray, with NumPy's own dtype object instead of the unpickled one."""
     copied = np.empty(array.shape, dtype)
     copied[...] = array
     return copied
@@ -26,7 +26,7 @@ def owned_copy(array: NDArray[Any], dtype: np.dtype[Any]) -> NDArray[Any]:
 def join_results(
     results: Sequence[tuple[NDArray[np.int64], NDArray[Any], NDArray[np.int64]]], dtype: np.dtype[Any]
 ) -> tuple[NDArray[np.int64], NDArray[Any], NDArray[np.int64]]:
-    """Return the results of all shards as one, ascending, in arrays of its own. No id is in two of them."""
+    """Join the shards' results, whose ids are disjoint, into new arrays in ascending order of ids."""
     if len(results) == 1:
         indices, values, counts = results[0]
         return owned_copy(indices, _INT64), owned_copy(values, dtype), owned_copy(counts, _INT64)
