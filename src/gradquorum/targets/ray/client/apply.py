@@ -19,6 +19,7 @@ from gradquorum.core.inputs.validation import CheckedDense, CheckedGradient, Che
 from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt
+from gradquorum.targets.coalescing import coalesce
 from gradquorum.targets.ray.client.session import Client
 from gradquorum.targets.ray.protocol.codec import pack_offers, pack_rows, unpack_judged
 from gradquorum.targets.ray.protocol.messages import Failure, Judged, Part, PartMetadata, Prepared, Void
@@ -197,7 +198,7 @@ class Sender:
                 return 0, []
             own = value.copy() if keep and gradient.borrowed else value
             return value.nbytes, [(dense_shard(member, num_shards), Part(None, value.shape, _buffers(own)))]
-        indices, values = self._merged(member, gradient)
+        indices, values = coalesce(self._mergers[member], gradient)
         num_bytes, shape = indices.nbytes + values.nbytes, values.shape[1:]
         values = np.ascontiguousarray(values)
         is_lent = values is gradient.values and gradient.borrowed
@@ -206,14 +207,6 @@ class Sender:
         split = self._split(indices, values, num_shards, self._client.bounds)
         packed = [(shard, Part(rows.num_rows, shape, _pieces(rows))) for shard, rows in enumerate(split)]
         return num_bytes, [(shard, part) for shard, part in packed if part.num_rows]
-
-    def _merged(self, member: int, gradient: CheckedSparse) -> tuple[Any, Any]:
-        """Return ids and values with the ids ascending and each once, where that loses nothing."""
-        indices, values, merger = gradient.indices, gradient.values, self._mergers[member]
-        if merger is None or gradient.row_shape is None or len(indices) < 2 or (indices[1:] > indices[:-1]).all():
-            return indices, values
-        indices, values, _ = merger.merge([merger.block(indices, values, lend=True)], gradient.row_shape, 1)
-        return indices, values
 
 
 def _pieces(rows: PackedRows) -> tuple[Any, ...]:

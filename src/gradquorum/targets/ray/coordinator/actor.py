@@ -223,7 +223,7 @@ class Coordinator:
             if not handle.closed:
                 round_.close(handle)
         reclaim_abandoned(round_)
-        self._leases.lose(session)
+        self._leases.end_session(session)
         self.recovery.forget_session(session.token)
         self.recovery.flush()
 

@@ -4,24 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import os
 import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import Executor
 from typing import Any
-from urllib.parse import quote
 
 import numpy as np
 
-from gradquorum.core.checkpoint.files import read_checkpoint, sync_folder, write_checkpoint
+from gradquorum.core.checkpoint.files import read_checkpoint, write_checkpoint
 from gradquorum.core.checkpoint.state import encode
 from gradquorum.core.errors import ClosedError, GradQuorumError, InvalidArgumentError, UnavailableError
 from gradquorum.core.host.host import RoundHost
 from gradquorum.core.rounds.records import Snapshot
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import monotonic
+from gradquorum.targets.checkpoint_folder import file_name, is_same_file, remove_durably, try_lock
 from gradquorum.targets.ray.coordinator.committed import CommittedState
 from gradquorum.targets.ray.protocol.messages import TakeKey
 
@@ -44,8 +43,8 @@ class CheckpointFile:
             os.makedirs(folder, mode=0o700, exist_ok=True)
         except OSError as error:
             raise InvalidArgumentError(f"folder: expected one that can be made: {error}") from error
-        name = quote(shared_name, safe="", errors="surrogatepass")
-        self._path, self._lock_path = (os.path.join(folder, name + suffix) for suffix in (".safetensors", ".lock"))
+        self._path = os.path.join(folder, file_name(shared_name))
+        self._lock_path = os.path.join(folder, file_name(shared_name, ".lock"))
         self.io_lock = asyncio.Lock()
         """Serializes saves and loads in the coordinator's event loop."""
         self._lock = threading.Lock()
@@ -61,10 +60,10 @@ class CheckpointFile:
             seconds: how long to wait for a predecessor that was killed to be gone.
 
         Raises:
-            InvalidArgumentError: it is another one's, or no round of this target.
+            InvalidArgumentError: the file belongs to another job, or was not written by the Ray target.
         """
         if self._claim is None:
-            self._claim = self._claimed(seconds)
+            self._claim = self._acquire_claim(seconds)
         if not os.path.lexists(self._path):
             return None
         state = read_checkpoint(self._path)
@@ -95,27 +94,23 @@ class CheckpointFile:
             if self._claim is None:  # it is another job's
                 return
             with contextlib.suppress(FileNotFoundError):
-                os.unlink(self._path)
-                sync_folder(os.path.dirname(self._path))
+                remove_durably(self._path)
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(self._lock_path)
             os.close(self._claim)
             self._claim = None
 
-    def _claimed(self, seconds: float) -> int:
+    def _acquire_claim(self, seconds: float) -> int:
         path, until = self._lock_path, monotonic() + seconds
         while True:
             descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                pass
+                is_locked = try_lock(descriptor)
             except OSError:  # a file system without locks
                 return descriptor
-            else:
-                with contextlib.suppress(FileNotFoundError):  # removed meanwhile: the lock is on nothing
-                    if os.path.samestat(os.fstat(descriptor), os.stat(path)):
-                        return descriptor
+            with contextlib.suppress(FileNotFoundError):  # its owner has removed it meanwhile
+                if is_locked and is_same_file(descriptor, path):
+                    return descriptor
             os.close(descriptor)
             if monotonic() >= until:
                 raise InvalidArgumentError(

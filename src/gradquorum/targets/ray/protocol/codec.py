@@ -16,8 +16,7 @@ from numpy.typing import NDArray
 from gradquorum.core.engine.partition import values_at
 from gradquorum.core.rounds.dedup import Marks
 from gradquorum.core.rounds.records import ApplyOptions
-from gradquorum.core.values.receipts import STATUSES, ApplyReceipt
-from gradquorum.targets.codec import from_text, from_worker, to_text, to_worker
+from gradquorum.targets.codec import from_text, from_worker, pack_receipt, to_text, to_worker, unpack_receipt
 from gradquorum.targets.ray.protocol.messages import (
     Failure,
     Judged,
@@ -36,7 +35,6 @@ from gradquorum.targets.ray.protocol.messages import (
 PackedAnswers = bytes | list[Judged | Failure | Void]
 
 _INT64 = np.dtype(np.int64)
-_CODES = {status: code for code, status in enumerate(STATUSES)}
 
 
 class _PartMetadata(NamedTuple):
@@ -64,13 +62,9 @@ class _Offer(NamedTuple):
 
 
 class _Judged(NamedTuple):
-    """A `Judged` with the fields of its receipt; a status is its place in `STATUSES`."""
+    """The wire form of a `Judged`."""
 
-    status: int
-    step: int
-    lag: int
-    num_accumulated: int
-    first_status: int | None
+    receipt: tuple[int, int, int, int, int | None]
     serial: int
     watermark: int
     marks: Marks | None
@@ -133,9 +127,7 @@ def pack_judged(answers: list[Judged | Failure | Void]) -> PackedAnswers:
         if not isinstance(answer, Judged):
             return answers
         receipt, serial, watermark, marks = answer
-        first = None if receipt.first_status is None else _CODES[receipt.first_status]
-        judged = _CODES[receipt.status], receipt.step, receipt.lag, receipt.num_accumulated, first
-        packed.append(_Judged(*judged, serial, watermark, marks))
+        packed.append(_Judged(pack_receipt(receipt), serial, watermark, marks))
     return _encode(packed)
 
 
@@ -143,11 +135,10 @@ def unpack_judged(packed: PackedAnswers) -> list[Any]:
     """Deserialize the result of `pack_judged`. If all answers are `Void`, the coordinator sends one `Void` instead."""
     if not isinstance(packed, bytes):
         return packed
-    answers = []
-    for code, step, lag, num_accumulated, first, serial, watermark, marks in _decode_judged(packed):
-        receipt = ApplyReceipt(STATUSES[code], step, lag, num_accumulated, None if first is None else STATUSES[first])
-        answers.append(Judged(receipt, serial, watermark, marks))
-    return answers
+    return [
+        Judged(unpack_receipt(*receipt), serial, watermark, marks)
+        for receipt, serial, watermark, marks in _decode_judged(packed)
+    ]
 
 
 def pack_plans(plans: Sequence[Plan]) -> bytes:
