@@ -2,7 +2,9 @@
 
 import asyncio
 import math
+import os
 import sys
+import threading
 from concurrent.futures import Future
 from types import SimpleNamespace
 
@@ -309,6 +311,24 @@ def test_round_whose_coordinator_has_ended_is_closed_whoever_has_its_name(monkey
     with pytest.raises(gq.ClosedError):
         client._check_restarting(RuntimeError("the actor is dead"), math.inf)
     assert client.over
+
+
+def test_reconnect_that_a_shutdown_interrupts_does_not_start_ray_again(monkeypatch):
+    names = ("ObjectStoreFullError", "OutOfDiskError", "RayActorError", "RayError", "RayTaskError")
+    monkeypatch.setitem(sys.modules, "ray", SimpleNamespace())
+    monkeypatch.setitem(sys.modules, "ray.exceptions", SimpleNamespace(**dict.fromkeys(names, ConnectionError)))
+    monkeypatch.setattr(session, "find_coordinator", lambda name: pytest.fail("this would call ray.init"))
+    monkeypatch.setattr(Client, "_is_connected", True)
+
+    def shut_down(seen):
+        client._is_connected = False
+        raise ConnectionError("the coordinator has died with the cluster")
+
+    client = object.__new__(Client)
+    client.shared_name, client.incarnation, client._register = "emb", 1, shut_down
+    client._lock, client._pid, client._over = threading.RLock(), os.getpid(), False
+    with pytest.raises(gq.UnavailableError, match=r"connection to Ray .* has ended"):
+        client.resume(1)
 
 
 @pytest.mark.parametrize("call", [SimpleNamespace(future=Future), SimpleNamespace()], ids=["lost", "too late"])

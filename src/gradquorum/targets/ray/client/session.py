@@ -377,6 +377,7 @@ class Client:
                     self._over = True
                     raise
                 except RayActorError as reason:
+                    self.check()  # after a shutdown, looking for the coordinator would start Ray again
                     self._check_restarting(reason, deadline)
                 except self._ray.exceptions.GetTimeoutError as reason:
                     raise UnavailableError(f"the round {self.shared_name!r} does not come back") from reason
