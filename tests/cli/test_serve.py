@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 import gradquorum as gq
-from gradquorum.targets.process.protocol import address as addresses
+from gradquorum.targets.process.protocol.address import _is_answered
 from tests.support import STRICT_PYTHON, TIMEOUT, accept, wait_until
 from tests.targets.process.rows import ROWS, sparse
 
@@ -98,7 +98,7 @@ def test_serve_whose_output_goes_to_a_full_disk_serves_and_ends_with_0(tmp_path)
     command = [*STRICT_PYTHON, "-m", "gradquorum", "serve", "--address", str(tmp_path / "server")]
     with open("/dev/full", "w") as full, subprocess.Popen(command, stdout=full, stderr=subprocess.PIPE) as process:
         try:
-            wait_until(lambda: addresses._is_answered(str(tmp_path / "server")), "the server")
+            wait_until(lambda: _is_answered(str(tmp_path / "server")), "the server")
             assert sparse(str(tmp_path / "server")).num_accumulated() == 0
             process.terminate()
             assert process.wait(TIMEOUT) == 0

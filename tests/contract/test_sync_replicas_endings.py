@@ -121,7 +121,7 @@ def test_error_of_the_update_about_other_workers_is_raised_and_not_taken_for_the
 
 
 def test_run_says_when_the_last_backup_has_left(make, monkeypatch, caplog):
-    monkeypatch.setattr("gradquorum.training.sync_replicas._LOOK_FOR_BACKUPS_SECONDS", 0)
+    monkeypatch.setattr("gradquorum.training.sync_replicas._CHECK_BACKUPS_SECONDS", 0)
     with gq.SyncReplicas(make_acc(make, 2), 1, num_workers=2, update=ignore) as sync:
         backup = sync.worker(1)
         with sync.worker(0) as worker:
@@ -185,7 +185,7 @@ def test_a_chief_that_waits_long_logs_who_is_missing(make, monkeypatch, caplog):
 
 def test_worker_that_waits_long_for_the_chief_logs_it(make, monkeypatch, caplog):
     monkeypatch.setattr("gradquorum.targets.futures.FIRST_LOG_SECONDS", 0.0)
-    monkeypatch.setattr("gradquorum.training.worker._LOOK_SECONDS", 0.05)
+    monkeypatch.setattr("gradquorum.training.worker._POLL_SECONDS", 0.05)
     with gq.SyncReplicas(make_acc(make, 1), 1, num_workers=1, update=ignore) as sync, sync.worker(0) as worker:
         worker.begin()
         assert worker.apply(one(0))

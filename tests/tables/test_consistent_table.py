@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.core.system import memfd as memory_file
-from gradquorum.tables import shared as tables
+from gradquorum.core.system import memfd
+from gradquorum.tables import shared
 from tests.support import Call, again, cut_off
 from tests.targets.process import children
 from tests.targets.process.running import exit_code, start
@@ -57,7 +57,7 @@ def test_reader_beside_a_writer_sees_whole_versions_only(method):
 
 
 def test_reader_that_is_overtaken_again_and_again_takes_its_turn(monkeypatch, run_thread):
-    table, reader, fence = gq.shared_table(3, "float64", consistent=True), threading.current_thread(), tables._fence
+    table, reader, fence = gq.shared_table(3, "float64", consistent=True), threading.current_thread(), shared._fence
 
     def write_twice():
         for _ in range(2):
@@ -65,10 +65,10 @@ def test_reader_that_is_overtaken_again_and_again_takes_its_turn(monkeypatch, ru
 
     def overtaken():
         fence()
-        if threading.current_thread() is reader and not memory_file._entered:
+        if threading.current_thread() is reader and not memfd._entered:
             run_thread(write_twice).result()
 
-    monkeypatch.setattr(tables, "_fence", overtaken)
+    monkeypatch.setattr(shared, "_fence", overtaken)
     found = table[...]
     assert found.min() == found.max() == table.version > 2
 

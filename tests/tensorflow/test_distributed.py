@@ -154,7 +154,7 @@ def test_program_that_ends_right_after_a_take_has_told_the_server(server, shared
         import sys
         import tensorflow as tf
         import gradquorum.tensorflow as gqtf
-        gqtf.begun_takes._LOOK_SECONDS = 0.5  # it notices only then that the round was delivered
+        gqtf.pending_takes._POLL_SECONDS = 0.5  # it notices only then that the round was delivered
         acc = gqtf.SparseConditionalAccumulator("float32", [5, 1], sys.argv[1], target=sys.argv[2])
         print(tf.function(lambda: acc.take_grad(1).values)().numpy().tolist())
         """
@@ -274,7 +274,7 @@ def test_gradient_between_the_end_of_a_session_and_that_of_its_look_is_not_lost(
     tf, gqtf, server, shared, name, in_graph, run_thread, monkeypatch
 ):
     """A Python operation does not notice that its run was cancelled, and one after it would run, too."""
-    monkeypatch.setattr("gradquorum.tensorflow.session_wait.LOOK_SECONDS", TIMEOUT)
+    monkeypatch.setattr("gradquorum.tensorflow.session_wait.POLL_SECONDS", TIMEOUT)
     with in_graph.build():
         acc = gqtf.SparseConditionalAccumulator("float32", [5, 1], shared_name=name, target=server.address)
         take, begun = acc.take_grad(1).values, threading.Event()

@@ -22,7 +22,7 @@ def acc(target):
 @pytest.fixture
 def watched(gqtf):
     """Return the takes of an accumulator, with a listener that notes all that it is told."""
-    from gradquorum.tensorflow.pending_takes import AbstractListener, BegunTakes
+    from gradquorum.tensorflow.pending_takes import AbstractListener, PendingTakes
 
     class Listener(AbstractListener):
         def __init__(self):
@@ -41,7 +41,7 @@ def watched(gqtf):
 
     def watch(acc):
         listener = Listener()
-        offers = BegunTakes(acc, listener)
+        offers = PendingTakes(acc, listener)
         offers.listener, offers.numbers = listener, itertools.count()
         return offers
 
@@ -58,11 +58,11 @@ def begin(offers, num_required=1):
     return number, offers.begin(number, num_required)
 
 
-def mark(line):
+def mark(token):
     """Do what the operation does after which a round counts as delivered."""
-    from gradquorum.tensorflow import run_finalizers as lifelines
+    from gradquorum.tensorflow import run_finalizers
 
-    line[0] = lifelines._MARKED
+    token[0] = run_finalizers._MARKED
 
 
 def offer(acc, value):
@@ -71,13 +71,13 @@ def offer(acc, value):
 
 @pytest.mark.parametrize("is_marked", [True, False])
 def test_round_that_was_read_is_delivered_if_its_line_is_marked(acc, offers, is_marked):
-    number, line = begin(offers)
+    number, token = begin(offers)
     offer(acc, 5.0)
     assert offers.listener.wake.acquire(timeout=TIMEOUT)
     assert offers.read(number).values.tolist() == [[5.0]]
     if is_marked:
-        mark(line)
-    line = None  # cut
+        mark(token)
+    token = None  # released
     wait_until(lambda: offers.listener.all_gone == [number])
     offer(acc, 6.0)
     assert acc.take_grad(1, timeout=TIMEOUT).values.tolist() == [[6.0 if is_marked else 5.0]]
@@ -85,42 +85,42 @@ def test_round_that_was_read_is_delivered_if_its_line_is_marked(acc, offers, is_
 
 
 def test_round_is_announced_read_and_delivered(acc, offers):
-    number, line = begin(offers)
+    number, token = begin(offers)
     assert not offers.has_ended(number)
     offer(acc, 5.0)
     assert offers.listener.wake.acquire(timeout=TIMEOUT)
     assert offers.has_ended(number)
     assert offers.read(number).values.tolist() == [[5.0]]
     assert (offers.listener.all_ended, offers.listener.all_gone) == ([number], [])
-    mark(line)
+    mark(token)
     wait_until(lambda: offers.listener.all_delivered == [number])  # before the line is cut
     assert not round_of(acc).num_in_flight
-    line = None  # cut
+    token = None  # released
     wait_until(lambda: offers.listener.all_gone == [number])
     assert acc.num_undelivered == 0
 
 
 def test_take_that_is_cut_off_while_it_waits_leaves_its_line(acc, offers):
-    number, line = begin(offers)
-    del line
-    offer(offers.settled(), 5.0)
+    number, token = begin(offers)
+    del token
+    offer(offers.after_cleanup(), 5.0)
     assert (acc.num_accumulated(), acc.global_step) == (1, 0)
     assert acc.take_grad(1, timeout=TIMEOUT).values.tolist() == [[5.0]]
     wait_until(lambda: offers.listener.all_gone == [number])
 
 
 def test_round_of_a_take_that_is_cut_off_goes_back(acc, offers):
-    _, line = begin(offers)
+    _, token = begin(offers)
     offer(acc, 5.0)
     assert offers.listener.wake.acquire(timeout=TIMEOUT)
-    del line
-    offer(offers.settled(), 6.0)
+    del token
+    offer(offers.after_cleanup(), 6.0)
     assert acc.take_grad(1, timeout=TIMEOUT).values.tolist() == [[5.0]]
     assert acc.take_grad(1, timeout=TIMEOUT).values.tolist() == [[6.0]]
 
 
 def test_withdrawal_that_a_server_does_not_answer_holds_up_no_other_run(watched, monkeypatch):
-    from gradquorum.tensorflow.run_finalizers import catch_up
+    from gradquorum.tensorflow.run_finalizers import wait_for_finalizers
 
     withdrawing, go_on = threading.Event(), threading.Event()
 
@@ -135,10 +135,10 @@ def test_withdrawal_that_a_server_does_not_answer_holds_up_no_other_run(watched,
 
     monkeypatch.setattr("gradquorum.tensorflow.pending_takes.submit_take_if", Silent.submit_take_if)
     offers = watched(Silent())
-    number, line = begin(offers)
-    del line
+    number, token = begin(offers)
+    del token
     assert withdrawing.wait(TIMEOUT)
-    catch_up()  # what each take of a session does that has a gate
+    wait_for_finalizers()  # what each take of a session does that has a gate
     assert not offers.listener.all_gone
     go_on.set()
     wait_until(lambda: offers.listener.all_gone == [number])
@@ -147,9 +147,9 @@ def test_withdrawal_that_a_server_does_not_answer_holds_up_no_other_run(watched,
 def test_take_leaves_its_line_though_ctrl_c_cuts_off_who_waits_for_that(acc, offers):
     came, entry = True, 0
     while came:
-        _, line = begin(offers)
-        del line
-        came = cut_off(offers.settled, entry, ("call", "c_return"))
+        _, token = begin(offers)
+        del token
+        came = cut_off(offers.after_cleanup, entry, ("call", "c_return"))
         entry += 1
         wait_until(lambda entry=entry: len(offers.listener.all_gone) == entry)
         assert not num_waiting(acc)
@@ -157,25 +157,25 @@ def test_take_leaves_its_line_though_ctrl_c_cuts_off_who_waits_for_that(acc, off
 
 
 def test_end_of_the_program_waits_for_the_listener(acc, offers, monkeypatch):
-    from gradquorum.tensorflow import pending_takes as begun_takes
+    from gradquorum.tensorflow import pending_takes
 
     go_on, waits = threading.Event(), []
     monkeypatch.setattr(offers.listener, "delivered", lambda number: go_on.wait(TIMEOUT))
-    monkeypatch.setattr(begun_takes, "_wait", lambda takes: waits.extend(takes))
-    number, line = begin(offers)
+    monkeypatch.setattr(pending_takes, "_wait", lambda takes: waits.extend(takes))
+    number, token = begin(offers)
     offer(acc, 1.0)
     assert offers.listener.wake.acquire(timeout=TIMEOUT)
     assert offers.read(number).num_gradients == 1
-    mark(line)
+    mark(token)
     wait_until(lambda: offers._takes[number].future.done())
-    begun_takes._finish()
+    pending_takes._finish()
     go_on.set()
     assert len(waits) == 1
-    del line
+    del token
 
 
 def test_takes_are_in_line_in_the_order_in_which_they_began(acc, offers):
-    (first, _line), (second, _other_line) = begin(offers, 3), begin(offers, 1)
+    (first, _token), (second, _other_token) = begin(offers, 3), begin(offers, 1)
     for value in (1.0, 2.0):
         offer(acc, value)
     assert not offers.listener.all_ended
@@ -189,7 +189,7 @@ def test_takes_are_in_line_in_the_order_in_which_they_began(acc, offers):
 
 
 def test_end_of_the_accumulator_is_announced(acc, offers):
-    number, _line = begin(offers)
+    number, _token = begin(offers)
     acc.close()
     wait_until(lambda: offers.has_ended(number))
     with pytest.raises(gq.CancelledError, match="TakeGrad operation was cancelled"):
@@ -220,9 +220,9 @@ def test_round_whose_delivery_could_not_be_told_is_logged(watched, run_thread, c
     monkeypatch.setattr("gradquorum.tensorflow.pending_takes.submit_take_if", Broken.submit_take_if)
     broken = Broken()
     offers = watched(broken)
-    number, line = begin(offers)
+    number, token = begin(offers)
     assert offers.listener.wake.acquire(timeout=TIMEOUT)
     assert offers.read(number) == "a round"
-    mark(line)
+    mark(token)
     broken.taking.result()
     assert "a round was delivered, but where it lives does not know" in caplog.text

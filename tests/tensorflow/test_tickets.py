@@ -35,19 +35,19 @@ class Take:
 
     def __init__(self, store, gate=GATE, num_required=1):
         self._store, self._gate = store, gate
-        self.number, self.has_round, self._line = store.begin_take(gate, num_required)
+        self.number, self.has_round, self._token = store.begin_take(gate, num_required)
 
     def merge(self, *tickets):
         return self._store.merge_take(self._gate, self.number, np.array(tickets, np.int64))[1].tolist()
 
     def mark(self):
         """Do what the operation does after which a round counts as delivered."""
-        from gradquorum.tensorflow import run_finalizers as lifelines
+        from gradquorum.tensorflow import run_finalizers
 
-        self._line[0] = lifelines._MARKED
+        self._token[0] = run_finalizers._MARKED
 
     def cut(self):
-        self._line = None
+        self._token = None
 
     def fetch(self, *tickets):
         """Return the result; the run has ended well."""
@@ -193,11 +193,11 @@ def test_lifeline_that_is_cut_while_the_store_is_at_work_is_no_deadlock(store):
 
 @pytest.mark.usefixtures("gqtf")
 def test_ctrl_c_while_lifelines_are_caught_up_with_holds_up_nobody(run_thread):
-    from gradquorum.tensorflow.run_finalizers import catch_up
+    from gradquorum.tensorflow.run_finalizers import wait_for_finalizers
 
     entry = 0
-    while cut_off(catch_up, entry, ("call", "c_return")):
-        run_thread(catch_up).result()
+    while cut_off(wait_for_finalizers, entry, ("call", "c_return")):
+        run_thread(wait_for_finalizers).result()
         entry += 1
     assert entry
 

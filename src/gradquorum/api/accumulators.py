@@ -228,7 +228,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
     """
 
     _member: SparseSpec
-    _offered_by = "apply_indexed_slices_grad"
+    _apply_method = "apply_indexed_slices_grad"
 
     def __init__(
         self,
@@ -419,7 +419,7 @@ class ConditionalAccumulator(ConditionalAccumulatorBase[NDArray[Any]]):
     """
 
     _member: DenseSpec
-    _offered_by = "apply_grad"
+    _apply_method = "apply_grad"
 
     def __init__(
         self,

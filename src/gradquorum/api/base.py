@@ -47,7 +47,7 @@ from gradquorum.targets.interface import AbstractTarget
 
 R = TypeVar("R")
 
-_LOOK_SECONDS = 0.01
+_POLL_SECONDS = 0.01
 """How often somebody who waits for workers looks who is there."""
 
 _logger = logging.getLogger("gradquorum")
@@ -226,7 +226,7 @@ class AbstractAccumulator(ABC, Generic[R]):
                 raise DeadlineExceededError(f"wait_for_workers: {words} (after {timeout} s)", have=have, need=need)
             if wait.is_due():
                 _logger.warning("wait_for_workers has waited %.0f s: %s", wait.seconds, words)
-            time.sleep(deadline.left(_LOOK_SECONDS))
+            time.sleep(deadline.left(_POLL_SECONDS))
 
     def last_sequence(self, worker: int | str) -> int:
         """Return the highest sequence number of a worker that has been judged, or -1 if there is none.

@@ -59,7 +59,7 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
         (array([[3.]], dtype=float32), array([2., 0.], dtype=float32), 2)
     """
 
-    _offered_by = "apply"
+    _apply_method = "apply"
 
     def __init__(
         self,

@@ -47,12 +47,12 @@ def with_target(accumulator: AbstractAccumulator[Any], target: object) -> Any:
 def offer(accumulator: Any, gradient: Any, options: Mapping[str, Any]) -> ApplyReceipt:
     """Offer a gradient, given as one object, to an accumulator, a group, or a worker of one or of a `SyncReplicas`.
 
-    Each of these classes names its method for that in `_offered_by`.
+    Each of these classes names its method for that in `_apply_method`.
 
     Raises:
         InvalidArgumentError: it is none of these, or as for its own method. Nothing has changed.
     """
-    method = getattr(accumulator, "_offered_by", None)
+    method = getattr(accumulator, "_apply_method", None)
     if method is None:
         raise InvalidArgumentError(
             f"accumulator: expected an accumulator, a group or a worker of one, got {type(accumulator).__name__}"

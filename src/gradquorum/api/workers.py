@@ -137,7 +137,7 @@ class AbstractWorker:
 class SparseWorker(AbstractWorker):
     """A worker of a `SparseConditionalAccumulator`."""
 
-    _offered_by = "apply_indexed_slices_grad"
+    _apply_method = "apply_indexed_slices_grad"
 
     def __init__(self, accumulator: AbstractAccumulator[Any], name: int | str) -> None:
         super().__init__(accumulator, name)
@@ -187,7 +187,7 @@ class SparseWorker(AbstractWorker):
 class DenseWorker(AbstractWorker):
     """A worker of a `ConditionalAccumulator`."""
 
-    _offered_by = "apply_grad"
+    _apply_method = "apply_grad"
 
     def __init__(self, accumulator: AbstractAccumulator[Any], name: int | str) -> None:
         super().__init__(accumulator, name)
@@ -203,7 +203,7 @@ class DenseWorker(AbstractWorker):
 class GroupWorker(AbstractWorker):
     """A worker of an `AccumulatorGroup`."""
 
-    _offered_by = "apply"
+    _apply_method = "apply"
 
     def __init__(self, group: AbstractAccumulator[Any], name: int | str) -> None:
         super().__init__(group, name)

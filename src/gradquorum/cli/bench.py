@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 import gradquorum as gq
-from gradquorum.cli.launch import at_work, chosen_number, chosen_place, described, worker_options
+from gradquorum.cli.launch import count_workers, describe_workers, launch_workers, open_place, worker_options
 from gradquorum.core.engine import engine_name
 
 _MAX_BYTES = 2**32  # of a gradient of each worker
@@ -57,18 +57,18 @@ def bench(
     Each round waits for all workers. If your workers need much longer than that to compute a gradient, gathering them
     will not slow your training down.
     """
-    number = chosen_number(workers, processes, on_ray)
+    number = count_workers(workers, processes, on_ray)
     num_bytes = ids * dim * np.dtype(dtype).itemsize
     if number * num_bytes > _MAX_BYTES:
         words = f"{number} gradients of {ids:,} x {dim:,} take {number * num_bytes / 2**30:,.1f} GiB; the most is 4"
         raise click.BadParameter(words, param_hint="'--ids'")
     size = f"{ids:,} x {dim:,} {dtype} ({num_bytes / 1e6:,.2f} MB)"
-    with chosen_place(processes, on_ray) as place:
-        click.echo(f"{described(number, place)}; gradients of {size}; {engine_name} engine")
+    with open_place(processes, on_ray) as place:
+        click.echo(f"{describe_workers(number, place)}; gradients of {size}; {engine_name} engine")
         acc = gq.SparseConditionalAccumulator(dtype, (table, dim), target=place or "local")
         senders = [_Sender(name, acc, (ids, dim), table) for name in range(number)]
         ends = []
-        with at_work(senders, place, acc, seconds) as futures:
+        with launch_workers(senders, place, acc, seconds) as futures:
             start = time.perf_counter()
             for _ in acc.rounds(number):
                 ends.append(time.perf_counter())

@@ -35,7 +35,7 @@ def worker_options(command: Callable[..., Any]) -> Callable[..., Any]:
     return command
 
 
-def chosen_number(workers: int | None, processes: int | None, on_ray: bool) -> int:
+def count_workers(workers: int | None, processes: int | None, on_ray: bool) -> int:
     """Return how many workers the options ask for.
 
     Raises:
@@ -53,7 +53,7 @@ def chosen_number(workers: int | None, processes: int | None, on_ray: bool) -> i
 
 
 @contextlib.contextmanager
-def chosen_place(processes: int | None, on_ray: bool) -> Iterator[Place]:
+def open_place(processes: int | None, on_ray: bool) -> Iterator[Place]:
     """Have the place that the options ask for."""
     if on_ray:
         with local_cluster():
@@ -65,7 +65,7 @@ def chosen_place(processes: int | None, on_ray: bool) -> Iterator[Place]:
         yield None
 
 
-def described(number: int, place: Place) -> str:
+def describe_workers(number: int, place: Place) -> str:
     """Return the words for so many workers at a place."""
     if place is None:
         return f"{number} workers"
@@ -73,7 +73,7 @@ def described(number: int, place: Place) -> str:
 
 
 @contextlib.contextmanager
-def at_work(
+def launch_workers(
     workers: Sequence[Callable[[], Any]], place: Place, accumulator: AbstractAccumulator[Any], seconds: float | None
 ) -> Iterator[list[Future[Any]]]:
     """Call workers where they belong, and yield their futures when all have begun; at the end of the block, end them.
@@ -128,10 +128,10 @@ class _RayExecutor(Executor):
         """Start a task and return a future of its result."""
         import ray
 
-        future: Future[Any] = ray.remote(_call_it).options(num_cpus=0).remote(call, arguments, options).future()
+        future: Future[Any] = ray.remote(_call).options(num_cpus=0).remote(call, arguments, options).future()
         return future
 
 
-def _call_it(call: Callable[..., Any], arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+def _call(call: Callable[..., Any], arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
     """Make a call in a task."""
     return call(*arguments, **options)

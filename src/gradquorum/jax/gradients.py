@@ -152,7 +152,7 @@ def take_grad(
     def build(merged: Any) -> Any:
         built = build_result(accumulator, merged)
         taken = {"": built} if "" in specs else built
-        result = {name: narrowed(name, specs[name], taken[name], sizes.get(name)) for name in specs}
+        result = {name: narrow_and_pad(name, specs[name], taken[name], sizes.get(name)) for name in specs}
         # On a CPU that is the same memory, which nobody else has.
         return jax.tree.map(jax.device_put, result) if size is None else result
 
@@ -232,7 +232,7 @@ def _result_of(name: str, spec: SparseSpec | DenseSpec, size: int | None) -> Any
     return jax.ShapeDtypeStruct((size,), id_dtype()), jax.ShapeDtypeStruct((size, *dims), spec.dtype)
 
 
-def narrowed(name: str, spec: SparseSpec | DenseSpec, gradient: Any, size: int | None) -> Any:
+def narrow_and_pad(name: str, spec: SparseSpec | DenseSpec, gradient: Any, size: int | None) -> Any:
     """Return a reduced gradient with ids that JAX's integers hold, padded to a size if there is one."""
     if not isinstance(gradient, SparseGradient):
         return gradient

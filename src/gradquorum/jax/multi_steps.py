@@ -15,10 +15,10 @@ from gradquorum.api.internal import build_result, take_as
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_choice, check_count
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
-from gradquorum.jax.gradients import narrowed
+from gradquorum.jax.gradients import narrow_and_pad
 from gradquorum.jax.row_steps import Leaf, find_owners, step_rows
 from gradquorum.jax.tracing import is_tracing
-from gradquorum.jax.windows import Form, Window, as_matrix, check_layout, is_sparse, leaf_of, nothing
+from gradquorum.jax.windows import Form, Window, as_matrix, check_layout, is_sparse, leaf_of, zero_gradient
 
 T = TypeVar("T")
 
@@ -156,7 +156,7 @@ class MultiSteps:
         if due:
             return self._step(structure, state, params, extra)
         state = state._replace(mini_step=jnp.asarray(state.window.num_held, jnp.int32))
-        return self._advance(False, [nothing(leaf, 0) for leaf in layout], form, structure, state, params, extra)
+        return self._advance(False, [zero_gradient(leaf, 0) for leaf in layout], form, structure, state, params, extra)
 
     def flush(self, state: MultiStepsState, params: Any = None, **extra: Any) -> tuple[Any, MultiStepsState]:
         """Let the inner transformation step with the gradients held now, divided by their own number.
@@ -206,7 +206,7 @@ class MultiSteps:
         size = self._size
         if size is None and any(leaf.sparse for leaf in form.layout):
             raise InvalidArgumentError("size: expected MultiSteps(..., size=...) in a traced function, got None")
-        none = [nothing(leaf, size or 0) for leaf in form.layout]
+        none = [zero_gradient(leaf, size or 0) for leaf in form.layout]
 
         def exchange(gradients: list[Any]) -> tuple[Any, Any, Any, list[Any]]:
             accepted, due = self._hold(window, form, gradients)
@@ -227,7 +227,7 @@ class MultiSteps:
 
         def build(merged: Any) -> T:
             built = build_result(group, merged)
-            return use([narrowed(name, spec, built[name], size) for name, spec in group.members.items()])
+            return use([narrow_and_pad(name, spec, built[name], size) for name, spec in group.members.items()])
 
         return take_as(group, 1, 0.0, False, build)
 

@@ -68,7 +68,7 @@ def leaf_of(path: Any, leaf: Any) -> Leaf:
     return Leaf(jax.tree_util.keystr(path), tuple(leaf.shape), np.dtype(leaf.dtype), is_sparse(leaf))
 
 
-def nothing(leaf: Leaf, size: int) -> Any:
+def zero_gradient(leaf: Leaf, size: int) -> Any:
     """Return a gradient that changes nothing."""
     if not leaf.sparse:
         return np.zeros(leaf.shape, leaf.dtype)

@@ -7,13 +7,13 @@ from typing import Any, NamedTuple
 
 import tensorflow as tf
 
-from gradquorum.api import accumulators as plain
+from gradquorum.api import accumulators
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.targets.factory import is_local
 from gradquorum.tensorflow.backend import AbstractBackend, tensorflow_errors
-from gradquorum.tensorflow.eager import ImmediateBackend
-from gradquorum.tensorflow.graph_dense import NativeDenseBackend
-from gradquorum.tensorflow.graph_sparse import GatedBackend
+from gradquorum.tensorflow.eager import EagerBackend
+from gradquorum.tensorflow.graph_dense import GraphDenseBackend
+from gradquorum.tensorflow.graph_sparse import GraphSparseBackend
 from gradquorum.tensorflow.operations import OperationsBackend
 from gradquorum.tensorflow.session_wait import SessionWait
 
@@ -49,7 +49,7 @@ class ConditionalAccumulatorBase:
     @property
     def _operations(self) -> AbstractBackend:
         """What runs the operations. If it belongs to a graph, it can do so only there."""
-        if not isinstance(self._backend, ImmediateBackend) and not _in_graph():
+        if not isinstance(self._backend, EagerBackend) and not _in_graph():
             with tensorflow_errors():
                 raise InvalidArgumentError(
                     f"{self._name}: expected a call while its graph is the default one, as it was made in a graph of "
@@ -142,7 +142,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
         target: Any = None,
     ) -> None:
         arguments = dtype, shape, shared_name, name, reduction_type
-        self._open(plain.SparseConditionalAccumulator, GatedBackend, arguments, target)
+        self._open(accumulators.SparseConditionalAccumulator, GraphSparseBackend, arguments, target)
 
     def apply_grad(
         self, grad_indices: Any, grad_values: Any, grad_shape: Any = None, local_step: Any = 0, name: str | None = None
@@ -221,7 +221,7 @@ class ConditionalAccumulator(ConditionalAccumulatorBase):
         target: Any = None,
     ) -> None:
         arguments = dtype, shape, shared_name, name, reduction_type
-        self._open(plain.ConditionalAccumulator, NativeDenseBackend, arguments, target)
+        self._open(accumulators.ConditionalAccumulator, GraphDenseBackend, arguments, target)
 
     def apply_grad(self, grad: Any, local_step: Any = 0, name: str | None = None) -> Any:
         """Offer a gradient. It is dropped if `local_step` is below the round's step.
@@ -277,7 +277,7 @@ def _open_backend(ours: type[Any], in_graph: type[Any], arguments: tuple[Any, ..
         return backend
     with contextlib.nullcontext() if is_graph else tensorflow_errors():
         accumulator = ours(*arguments, target=target)
-    options = {"sparse": ours is plain.SparseConditionalAccumulator, "dtype": tf.as_dtype(accumulator.dtype)}
+    options = {"sparse": ours is accumulators.SparseConditionalAccumulator, "dtype": tf.as_dtype(accumulator.dtype)}
     if is_graph:
         return OperationsBackend(accumulator, SessionWait(), **options)
-    return ImmediateBackend(accumulator, **options)
+    return EagerBackend(accumulator, **options)

@@ -35,11 +35,11 @@ def cancel_if(is_cancelled: Any) -> Any:
     return tf.cond(tf.reshape(is_cancelled, []), cancel, lambda: tf.constant(False))
 
 
-def deliver(line: Any, result: Sequence[Any], name: str, check: Callable[[], Any] = check_running) -> list[Any]:
+def deliver(token: Any, result: Sequence[Any], name: str, check: Callable[[], Any] = check_running) -> list[Any]:
     """Return the results of a take, which is delivered from here on: nothing waits for Python any more.
 
     Args:
-        line: the lifeline of the take, which is marked if the run still goes on.
+        token: the lifeline of the take, which is marked if the run still goes on.
         result: of a Python function.
         name: of the operation.
         check: builds the operation that fails where the run has ended.
@@ -47,7 +47,7 @@ def deliver(line: Any, result: Sequence[Any], name: str, check: Callable[[], Any
     with tf.control_dependencies(result[:1]):
         is_running = check()
     with tf.control_dependencies([is_running]):
-        is_delivered = mark(line)
+        is_delivered = mark(token)
     with tf.control_dependencies([is_delivered]):
         return list(tf.identity_n(result, name=name))
 

@@ -15,7 +15,7 @@ from gradquorum.tensorflow.function_wait import FunctionWait
 from gradquorum.tensorflow.operations import OperationsBackend, as_list
 
 
-class ImmediateBackend(AbstractBackend):
+class EagerBackend(AbstractBackend):
     """Runs each operation when it is called or, while a `tf.function` is traced, when the function runs.
 
     A function's operations are stateful, so TensorFlow runs them in the order of the program.
@@ -31,13 +31,13 @@ class ImmediateBackend(AbstractBackend):
         if not tf.executing_eagerly():
             return self._traced().apply(gradient, local_step, name)
         with tensorflow_errors():
-            self._operations.settled().apply_grad(*gradient, local_step=plain(local_step))
+            self._operations.after_cleanup().apply_grad(*gradient, local_step=plain(local_step))
         return None
 
     def take(self, num_required: Any, name: str | None) -> Sequence[Any]:
         if tf.executing_eagerly():
             with tensorflow_errors():
-                return take_as(self._operations.settled(), plain(num_required), None, False, self._as_tensors)
+                return take_as(self._operations.after_cleanup(), plain(num_required), None, False, self._as_tensors)
         result = self._traced().take(num_required, name)
         if self._sparse:
             set_static_shapes(result, tf.TensorShape(self._acc.shape))
@@ -51,13 +51,13 @@ class ImmediateBackend(AbstractBackend):
         if not tf.executing_eagerly():
             return self._traced().num_accumulated(name)
         with tensorflow_errors():
-            return tf.constant(self._operations.settled().num_accumulated(), tf.int32)
+            return tf.constant(self._operations.after_cleanup().num_accumulated(), tf.int32)
 
     def set_global_step(self, step: Any, name: str | None) -> Any:
         if not tf.executing_eagerly():
             return self._traced().set_global_step(step, name)
         with tensorflow_errors():
-            self._operations.settled().set_global_step(plain(step))
+            self._operations.after_cleanup().set_global_step(plain(step))
         return None
 
     def _traced(self) -> OperationsBackend:

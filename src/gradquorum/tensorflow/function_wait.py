@@ -13,7 +13,7 @@ from gradquorum.core.errors import CancelledError
 from gradquorum.tensorflow.backend import as_tensor, plain
 from gradquorum.tensorflow.delivery import cancel_if, deliver
 from gradquorum.tensorflow.operations import AbstractWait, as_list
-from gradquorum.tensorflow.pending_takes import BegunTakes
+from gradquorum.tensorflow.pending_takes import PendingTakes
 
 _numbers = itertools.count()
 _names = itertools.count()
@@ -36,16 +36,16 @@ class FunctionWait(AbstractWait):
         self._dead: list[tuple[Any, int | None]] = []
         """Queues to be destroyed, and the names that are free then. Both are changed by single calls of theirs."""
 
-    def build(self, takes: BegunTakes, num_required: Any, empty: list[Any], name: str) -> list[Any]:
+    def build(self, takes: PendingTakes, num_required: Any, empty: list[Any], name: str) -> list[Any]:
         begin, read = functools.partial(self._begin, takes), functools.partial(self._read, takes, empty)
-        number, line, queue = tf.py_function(begin, [num_required], [tf.int64, tf.int64, tf.resource])
+        number, token, queue = tf.py_function(begin, [num_required], [tf.int64, tf.int64, tf.resource])
         woken = tf.raw_ops.QueueDequeueV2(handle=queue, component_types=[tf.int64])
         with tf.control_dependencies(woken):
             dtypes = [tf.bool, *(array.dtype for array in empty)]
             is_cancelled, *result = tf.numpy_function(read, [number], dtypes)
         with tf.control_dependencies([cancel_if(is_cancelled)]):
-            hold = functools.partial(tf.raw_ops.QueueEnqueueV2, handle=queue, components=[line])
-            return deliver(line, result, name, hold)
+            hold = functools.partial(tf.raw_ops.QueueEnqueueV2, handle=queue, components=[token])
+            return deliver(token, result, name, hold)
 
     def ended(self, number: int) -> None:
         queue, _ = self._queues[number]
@@ -65,7 +65,7 @@ class FunctionWait(AbstractWait):
 
     # What operations call
 
-    def _begin(self, takes: BegunTakes, num_required: Any) -> tuple[int, Any, Any]:
+    def _begin(self, takes: PendingTakes, num_required: Any) -> tuple[int, Any, Any]:
         self._destroy_dead()
         number, name = next(_numbers), _new_name()
         queue = tf.raw_ops.FIFOQueueV2(
@@ -78,7 +78,7 @@ class FunctionWait(AbstractWait):
             self.gone(number)
             raise
 
-    def _read(self, takes: BegunTakes, empty: list[Any], number: Any) -> list[Any]:
+    def _read(self, takes: PendingTakes, empty: list[Any], number: Any) -> list[Any]:
         self._destroy_dead()
         try:
             return [False, *as_list(takes.read(int(number)))]

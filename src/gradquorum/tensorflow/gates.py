@@ -13,7 +13,7 @@ from gradquorum.core.engine.interface import Block
 _serials = itertools.count()
 
 
-class Held:
+class HeldGradient:
     """One gradient whose fate is not known yet."""
 
     __slots__ = ("begun", "block", "gone_after", "has_arrived", "is_quiet", "row_shape", "seems_counted")
@@ -33,7 +33,7 @@ class Held:
 class Round:
     """What one take of a gate has decided."""
 
-    def __init__(self, held: list[Held]) -> None:
+    def __init__(self, held: list[HeldGradient]) -> None:
         self.serial = next(_serials)
         """Rounds are numbered in the order in which they come from their gates."""
         self.held = held
@@ -44,7 +44,7 @@ class Gate:
     """What is known of the gate of one session."""
 
     def __init__(self) -> None:
-        self.held: dict[int, Held] = {}
+        self.held: dict[int, HeldGradient] = {}
         self.begun = 0
         """Above the numbers of all takes that have begun, and at most that of the next one."""
         self.waiting: set[int] = set()

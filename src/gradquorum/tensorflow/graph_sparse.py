@@ -24,7 +24,7 @@ from gradquorum.tensorflow.tickets import open_store
 _GATE_DTYPE = tf.float16
 
 
-class GatedBackend(AbstractBackend):
+class GraphSparseBackend(AbstractBackend):
     """Builds operations around one gate. Each session has a gate of its own, as with TensorFlow's accumulators."""
 
     def __init__(self, dtype: Any, shape: Any, shared_name: str | None, name: str, reduction_type: Any) -> None:
@@ -49,7 +49,7 @@ class GatedBackend(AbstractBackend):
         with tf.compat.v1.name_scope(name or "SparseAccumulatorApplyGradient") as scope:
             offer = functools.partial(self._offer, has_shape=tensors.has_shape)
             inputs = [self._gate, *tensors[:3], step]
-            ticket, row, line = tf.numpy_function(offer, inputs, [tf.int64, _GATE_DTYPE, tf.int64])
+            ticket, row, token = tf.numpy_function(offer, inputs, [tf.int64, _GATE_DTYPE, tf.int64])
             with tf.control_dependencies([ticket]):
                 before = self.num_accumulated("before")
             with tf.control_dependencies([before]):
@@ -64,13 +64,13 @@ class GatedBackend(AbstractBackend):
                 )
             with tf.control_dependencies([passed]):
                 counted = self.num_accumulated("after") > before
-                arrived = tf.numpy_function(self._arrive, [self._gate, ticket, counted, line], [])
+                arrived = tf.numpy_function(self._arrive, [self._gate, ticket, counted, token], [])
             return tf.group(arrived, name=scope)
 
     def take(self, num_required: Any, name: str | None) -> Sequence[Any]:
         with tf.compat.v1.name_scope(name or "SparseAccumulatorTakeGradient") as scope:
             begin = [self._gate, _as_number(num_required)]
-            number, has_round, line = tf.numpy_function(self._begin_take, begin, [tf.int64, tf.bool, tf.int64])
+            number, has_round, token = tf.numpy_function(self._begin_take, begin, [tf.int64, tf.bool, tf.int64])
             waits, none = tf.raw_ops.Switch(data=tf.zeros([0], tf.int64), pred=tf.reshape(has_round, []))
             with tf.control_dependencies([tf.identity(waits)]):  # of the value, not of the switch
                 tickets, _, _ = tf.raw_ops.SparseAccumulatorTakeGradient(
@@ -79,7 +79,7 @@ class GatedBackend(AbstractBackend):
             tickets, _ = tf.raw_ops.Merge(inputs=[tickets, none])
             dtypes = [tf.int64, self._dtype, tf.int64]
             merged = tf.numpy_function(self._merge_take, [self._gate, number, tickets], dtypes)
-            return deliver(line, merged, scope)
+            return deliver(token, merged, scope)
 
     def num_accumulated(self, name: str) -> Any:
         return tf.raw_ops.AccumulatorNumAccumulated(handle=self.reference, name=name)
@@ -92,14 +92,14 @@ class GatedBackend(AbstractBackend):
 
     def _offer(self, gate: Any, indices: Any, values: Any, shape: Any, step: Any, *, has_shape: bool) -> list[Any]:
         offered = self._store.offer(int(gate), indices, values, shape if has_shape else None, step)
-        return [np.int64(offered.ticket), offered.row, offered.line]
+        return [np.int64(offered.ticket), offered.row, offered.token]
 
-    def _arrive(self, gate: Any, ticket: Any, counted: Any, _line: Any) -> None:
+    def _arrive(self, gate: Any, ticket: Any, counted: Any, _token: Any) -> None:
         self._store.arrive(int(gate), int(ticket), seems_counted=bool(counted))
 
     def _begin_take(self, gate: Any, num_required: Any) -> list[Any]:
         begun = self._store.begin_take(int(gate), as_integer("num_required", num_required))
-        return [np.int64(begun.number), np.bool_(begun.has_round), begun.line]
+        return [np.int64(begun.number), np.bool_(begun.has_round), begun.token]
 
     def _merge_take(self, gate: Any, number: Any, tickets: Any) -> Any:
         return self._store.merge_take(int(gate), int(number), tickets)

@@ -11,14 +11,14 @@ import numpy as np
 import tensorflow as tf
 
 from gradquorum.tensorflow.backend import AbstractBackend, GradientTensors, as_integer_tensor, as_step_tensor
-from gradquorum.tensorflow.pending_takes import AbstractListener, BegunTakes
+from gradquorum.tensorflow.pending_takes import AbstractListener, PendingTakes
 
 
 class AbstractWait(AbstractListener):
     """How operations wait for a round without holding the threads that other operations need."""
 
     @abstractmethod
-    def build(self, takes: BegunTakes, num_required: Any, empty: list[Any], name: str) -> list[Any]:
+    def build(self, takes: PendingTakes, num_required: Any, empty: list[Any], name: str) -> list[Any]:
         """Build the operations of a take and return its results, of the dtypes of `empty` and of that name."""
 
 
@@ -27,8 +27,8 @@ class OperationsBackend(AbstractBackend):
 
     def __init__(self, accumulator: Any, wait: AbstractWait, *, sparse: bool, dtype: Any) -> None:
         self.reference = accumulator
-        self._takes = BegunTakes(accumulator, wait)
-        self.settled = self._takes.settled
+        self._takes = PendingTakes(accumulator, wait)
+        self.after_cleanup = self._takes.after_cleanup
         self._wait = wait
         self._sparse = sparse
         self._kind = "Sparse" if sparse else "Resource"
@@ -63,16 +63,16 @@ class OperationsBackend(AbstractBackend):
     # What operations call
 
     def _apply_sparse(self, indices: Any, values: Any, shape: Any, step: Any, *, has_shape: bool) -> None:
-        self.settled().apply_grad(indices, values, shape if has_shape else None, local_step=step)
+        self.after_cleanup().apply_grad(indices, values, shape if has_shape else None, local_step=step)
 
     def _apply_dense(self, grad: Any, step: Any) -> None:
-        self.settled().apply_grad(grad, local_step=step)
+        self.after_cleanup().apply_grad(grad, local_step=step)
 
     def _count(self) -> Any:
-        return np.int32(self.settled().num_accumulated())
+        return np.int32(self.after_cleanup().num_accumulated())
 
     def _set_step(self, step: Any) -> None:
-        self.settled().set_global_step(step)
+        self.after_cleanup().set_global_step(step)
 
 
 def as_list(result: Any) -> list[Any]:

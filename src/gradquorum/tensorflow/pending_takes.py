@@ -18,21 +18,21 @@ from gradquorum.api.internal import submit_take_if
 from gradquorum.core.errors import CancelledError
 from gradquorum.core.system.clock import monotonic
 from gradquorum.core.system.threads import Daemon, SignalSafeEvent
-from gradquorum.tensorflow.run_finalizers import lifeline
+from gradquorum.tensorflow.run_finalizers import run_token
 
 _logger = logging.getLogger("gradquorum")
-_LOOK_SECONDS = 0.001
+_POLL_SECONDS = 0.001
 """How often a take looks whether a round that was read is on the way: its mark is in memory and wakes nobody."""
-_SETTLE_SECONDS = 1.0
+_RESOLVE_SECONDS = 1.0
 """How long a call, or the end of the program, waits until it is known what became of the rounds of ended runs."""
 
 
-class _Unfetched(CancelledError):
+class _Undelivered(CancelledError):
     """Nobody has got a round, which goes back."""
 
 
 class AbstractListener(ABC):
-    """What is told of the takes of a `BegunTakes`, in any thread and in this order."""
+    """What is told of the takes of a `PendingTakes`, in any thread and in this order."""
 
     @abstractmethod
     def ended(self, number: int) -> None:
@@ -52,24 +52,24 @@ class _Take:
 
     future: concurrent.futures.Future[Any]
 
-    def __init__(self, announce: Callable[[], None], line: NDArray[np.int64], is_marked: Callable[[], bool]) -> None:
+    def __init__(self, announce: Callable[[], None], token: NDArray[np.int64], is_marked: Callable[[], bool]) -> None:
         self.has_ended = False
         """The round has come, or an error. Set before it is announced."""
         self.is_marked = is_marked
-        self.cut = SignalSafeEvent()
+        self.run_ended = SignalSafeEvent()
         """Open once its run has ended."""
-        self.settled = SignalSafeEvent()
+        self.resolved = SignalSafeEvent()
         """Open once it is known what became of it, or somebody has waited long enough for that."""
         self.is_done = False
         """All that there was to announce has been announced."""
         self._announce = announce
-        self._line = weakref.ref(line)
+        self._token = weakref.ref(token)
         self._offered: Any = None
 
     @property
     def is_abandoned(self) -> bool:
         """Whether its run has ended without the round."""
-        return self._line() is None and not self.is_marked()
+        return self._token() is None and not self.is_marked()
 
     def end(self) -> None:
         """Announce, once, that a round or, in the future, an error is there."""
@@ -86,8 +86,8 @@ class _Take:
         self._offered = result
         self.end()
         while not self.is_marked():
-            if self.cut.wait(_LOOK_SECONDS) and not self.is_marked():
-                raise _Unfetched("take_grad: the run of the operation ended before it had the round, which went back")
+            if self.run_ended.wait(_POLL_SECONDS) and not self.is_marked():
+                raise _Undelivered("take_grad: the run of the operation ended before it had the round, which went back")
 
     def read(self) -> Any:
         """Return the round, which is delivered once its lifeline is marked, or raise what ended the take."""
@@ -100,10 +100,10 @@ _open: set[_Take] = set()
 
 def _wait(takes: Iterable[_Take]) -> None:
     """Wait a moment until it is known what became of some takes."""
-    until = monotonic() + _SETTLE_SECONDS
+    until = monotonic() + _RESOLVE_SECONDS
     for take in takes:
-        take.settled.wait(max(until - monotonic(), 0.0))
-        take.settled.set()
+        take.resolved.wait(max(until - monotonic(), 0.0))
+        take.resolved.set()
 
 
 @atexit.register
@@ -112,7 +112,7 @@ def _finish() -> None:
     _wait([take for take in tuple(_open) if take.is_marked()])
 
 
-class BegunTakes:
+class PendingTakes:
     """The takes of one accumulator, by number. Each is in the accumulator's line as soon as it has begun.
 
     A take is several operations, the first begins it and one reads its round, and their run may end before the last.
@@ -130,7 +130,7 @@ class BegunTakes:
         self._listener = listener
         self._takes: dict[int, _Take] = {}
 
-    def settled(self) -> Any:
+    def after_cleanup(self) -> Any:
         """Return the accumulator, once no take is in its line, and no round away, whose run has ended."""
         if self._takes:
             _wait([take for take in tuple(self._takes.values()) if take.is_abandoned])
@@ -138,14 +138,14 @@ class BegunTakes:
 
     def begin(self, number: int, num_required: Any) -> NDArray[np.int64]:
         """Begin the take of a new number, and return its lifeline."""
-        accumulator = self.settled()
-        line, is_marked = lifeline(functools.partial(self._cut, number))
-        take = _Take(functools.partial(self._listener.ended, number), line, is_marked)
+        accumulator = self.after_cleanup()
+        token, is_marked = run_token(functools.partial(self._finalize, number))
+        take = _Take(functools.partial(self._listener.ended, number), token, is_marked)
         take.future = submit_take_if(accumulator, num_required, take.offer)
         self._takes[number] = take
         _open.add(take)
         take.future.add_done_callback(lambda _: self._done(number, take))
-        return line
+        return token
 
     def has_ended(self, number: int) -> bool:
         """Whether there is something to read."""
@@ -169,20 +169,20 @@ class BegunTakes:
                 self._listener.delivered(number)
         finally:  # not before: the listener calls TensorFlow, which must not go on when the program has ended
             _open.discard(take)
-            take.settled.set()
+            take.resolved.set()
         take.is_done = True
         self._forget(number, take)
 
-    def _cut(self, number: int, _is_marked: bool) -> None:
+    def _finalize(self, number: int, _is_marked: bool) -> None:
         take = self._takes.get(number)
         if take is None:  # it could not begin
             return
-        take.cut.set()
+        take.run_ended.set()
         if not take.has_ended:
             Daemon(take.future.cancel, "withdrawal").start()  # it may take long if a server does not answer
         self._forget(number, take)
 
     def _forget(self, number: int, take: _Take) -> None:
         """Forget a take that is done and whose run has ended, whichever came last."""
-        if take.is_done and take.cut.is_open and self._takes.pop(number, None) is not None:
+        if take.is_done and take.run_ended.is_open and self._takes.pop(number, None) is not None:
             self._listener.gone(number)

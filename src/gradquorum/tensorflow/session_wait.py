@@ -13,9 +13,9 @@ import tensorflow as tf
 from gradquorum.core.errors import CancelledError
 from gradquorum.tensorflow.delivery import cancel_if, check_running, deliver
 from gradquorum.tensorflow.operations import AbstractWait, as_list
-from gradquorum.tensorflow.pending_takes import BegunTakes
+from gradquorum.tensorflow.pending_takes import PendingTakes
 
-LOOK_SECONDS = 0.1
+POLL_SECONDS = 0.1
 """How long a look keeps the thread that it holds, and its session from ending."""
 
 _numbers = itertools.count()
@@ -32,15 +32,15 @@ class SessionWait(AbstractWait):
     with its run. A look ends as soon as a round has come for anybody, whose turn it then may be.
     """
 
-    def build(self, takes: BegunTakes, num_required: Any, empty: list[Any], name: str) -> list[Any]:
+    def build(self, takes: PendingTakes, num_required: Any, empty: list[Any], name: str) -> list[Any]:
         turn = tf.raw_ops.MutexV2(shared_name="gradquorum/turn")
         begin = functools.partial(self._begin, takes)
-        number, line = tf.numpy_function(begin, [num_required], [tf.int64, tf.int64])
+        number, token = tf.numpy_function(begin, [num_required], [tf.int64, tf.int64])
 
         def try_to_fetch(*_: Any) -> list[Any]:
             lock = tf.raw_ops.MutexLock(mutex=turn)
             with tf.control_dependencies([lock]):
-                has_ended = tf.numpy_function(functools.partial(self._look, takes), [number], tf.bool)
+                has_ended = tf.numpy_function(functools.partial(self._poll, takes), [number], tf.bool)
             with tf.control_dependencies([has_ended]):
                 unlock = tf.raw_ops.ConsumeMutexLock(mutex_lock=lock)
             with tf.control_dependencies([unlock]):
@@ -58,7 +58,7 @@ class SessionWait(AbstractWait):
             shape_invariants=[*[tf.TensorShape([])] * 2, *[tf.TensorShape(None)] * len(empty)],
         )
         with tf.control_dependencies([cancel_if(is_cancelled)]):
-            return deliver(line, result, name)
+            return deliver(token, result, name)
 
     def ended(self, number: int) -> None:
         with _changed:
@@ -74,17 +74,17 @@ class SessionWait(AbstractWait):
 
     # What operations call
 
-    def _begin(self, takes: BegunTakes, num_required: Any) -> tuple[Any, Any]:
+    def _begin(self, takes: PendingTakes, num_required: Any) -> tuple[Any, Any]:
         number = next(_numbers)
         return np.int64(number), takes.begin(number, num_required)
 
-    def _look(self, takes: BegunTakes, number: Any) -> Any:
+    def _poll(self, takes: PendingTakes, number: Any) -> Any:
         """Wait a moment for the round of this take, but not if there is one of another."""
         with _changed:
-            _changed.wait_for(lambda: _ended, LOOK_SECONDS)
+            _changed.wait_for(lambda: _ended, POLL_SECONDS)
         return np.bool_(takes.has_ended(int(number)))
 
-    def _read(self, takes: BegunTakes, empty: list[Any], has_ended: Any, number: Any) -> list[Any]:
+    def _read(self, takes: PendingTakes, empty: list[Any], has_ended: Any, number: Any) -> list[Any]:
         if not has_ended:
             return [False, False, *empty]
         self.gone(int(number))  # others need not look for its sake while its run goes on

@@ -13,7 +13,7 @@ import numpy as np
 import tensorflow as tf
 from numpy.typing import NDArray
 
-from gradquorum.tensorflow.run_finalizers import lifeline
+from gradquorum.tensorflow.run_finalizers import run_token
 
 _COLLECTION = "gradquorum/session"
 _numbers = itertools.count(1)
@@ -75,10 +75,10 @@ def _build_number(gate: Any) -> Any:
         with tf.control_dependencies([tf.identity(absent)]):  # of the value, not of the switch
             lock = tf.raw_ops.MutexLock(mutex=tf.raw_ops.MutexV2(shared_name="gradquorum/opening", name="opening"))
         with tf.control_dependencies([lock]):
-            number, line = tf.numpy_function(_open, [find()], [tf.int64, tf.int64])
+            number, token = tf.numpy_function(_open, [find()], [tf.int64, tf.int64])
             number = tf.reshape(number, [])
             kept = tf.raw_ops.LookupTableInsertV2(table_handle=table, keys=key, values=number)
-            staged = tf.raw_ops.Stage(values=[line])
+            staged = tf.raw_ops.Stage(values=[token])
         with tf.control_dependencies([kept, staged]):
             unlock = tf.raw_ops.ConsumeMutexLock(mutex_lock=lock)
         with tf.control_dependencies([unlock]):
@@ -91,9 +91,9 @@ def _open(found: Any) -> tuple[Any, NDArray[np.int64]]:
     if found:
         return found, np.zeros(1, np.int64)
     number = next(_numbers)
-    return np.int64(number), lifeline(functools.partial(_tell, number)).line
+    return np.int64(number), run_token(functools.partial(_notify_observers, number)).array
 
 
-def _tell(number: int, _is_marked: bool) -> None:
+def _notify_observers(number: int, _is_marked: bool) -> None:
     for observer in tuple(_observers):
         observer.session_gone(number)

@@ -21,8 +21,8 @@ from gradquorum.core.engine import get_engine
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.specs import Options, RoundSpec, SparseSpec
 from gradquorum.core.inputs.validation import check_row_shape, check_sparse
-from gradquorum.tensorflow.gates import Gate, Held, Round
-from gradquorum.tensorflow.run_finalizers import catch_up, lifeline
+from gradquorum.tensorflow.gates import Gate, HeldGradient, Round
+from gradquorum.tensorflow.run_finalizers import run_token, wait_for_finalizers
 from gradquorum.tensorflow.sessions import AbstractSessionObserver, observe_sessions
 
 _tickets = itertools.count()
@@ -38,17 +38,17 @@ class Offered(NamedTuple):
 
     ticket: int
     row: NDArray[np.float16]
-    line: NDArray[np.int64]
+    token: NDArray[np.int64]
     """Its lifeline until it arrives."""
 
 
-class BegunTake(NamedTuple):
+class StartedTake(NamedTuple):
     """What `TicketStore.begin_take` returns."""
 
     number: int
     has_round: bool
     """It gets one that was taken before and not delivered. Else it is to wait at its gate."""
-    line: NDArray[np.int64]
+    token: NDArray[np.int64]
     """Its lifeline, to be marked when its round is on the way to the caller: from then on it is delivered."""
 
 
@@ -72,14 +72,14 @@ class TicketStore(AbstractSessionObserver):
     @property
     def num_held(self) -> int:
         """The gradients whose fate is not known yet."""
-        catch_up()
+        wait_for_finalizers()
         with self._lock:
             return sum(len(gate.held) for gate in self._gates.values())
 
     @property
     def num_waiting(self) -> int:
         """The takes that have begun and of which no decision is known."""
-        catch_up()
+        wait_for_finalizers()
         with self._lock:
             return sum(len(gate.waiting) for gate in self._gates.values())
 
@@ -105,11 +105,11 @@ class TicketStore(AbstractSessionObserver):
         seen = self._row_shape_of_empty(expected) if row_shape is None else row_shape
         block = self._reducer.block(gradient.indices, gradient.values, lend=not gradient.borrowed)
         ticket = next(_tickets)
-        line = self._lifeline(TicketStore._cut_apply, gate, ticket)
+        token = self._run_token(TicketStore._finalize_apply, gate, ticket)
         with self._lock:
             state = self._gates[gate]
-            state.held[ticket] = Held(block, row_shape, state)
-        return Offered(ticket, np.zeros((1, *seen), np.float16), line)
+            state.held[ticket] = HeldGradient(block, row_shape, state)
+        return Offered(ticket, np.zeros((1, *seen), np.float16), token)
 
     def arrive(self, gate: int, ticket: int, *, seems_counted: bool) -> None:
         """Note that the gate has let a ticket pass: it has counted it, or dropped it as stale.
@@ -130,7 +130,7 @@ class TicketStore(AbstractSessionObserver):
                 return
             held.has_arrived, held.seems_counted, held.begun = True, seems_counted, state.begun
 
-    def _cut_apply(self, gate: int, ticket: int, _is_marked: bool) -> None:
+    def _finalize_apply(self, gate: int, ticket: int, _is_marked: bool) -> None:
         state = self._gates.get(gate)
         held = state and state.held.get(ticket)
         if state and held and not held.has_arrived:  # refused by the gate, or cut off behind it
@@ -138,24 +138,24 @@ class TicketStore(AbstractSessionObserver):
 
     # Takes
 
-    def begin_take(self, gate: int, num_required: int) -> BegunTake:
+    def begin_take(self, gate: int, num_required: int) -> StartedTake:
         """Begin a take.
 
         Args:
             gate: of the session.
             num_required: of the take. One that the gate is to refuse gets no round.
         """
-        catch_up()
+        wait_for_finalizers()
         with self._lock:
             state = self._gates[gate]
             number = next(_take_numbers)
-            line = self._lifeline(TicketStore._cut_take, gate, number)
+            token = self._run_token(TicketStore._finalize_take, gate, number)
             state.begun = number + 1
             has_round = bool(state.undelivered) and num_required >= 1
             state.rounds[number] = state.undelivered.pop(0) if has_round else None
             if not has_round:
                 state.waiting.add(number)
-        return BegunTake(number, has_round, line)
+        return StartedTake(number, has_round, token)
 
     def merge_take(self, gate: int, number: int, tickets: NDArray[Any]) -> list[NDArray[Any]]:
         """Merge the round of a take, that of its tickets unless it has one, and return indices, values, shape.
@@ -163,7 +163,7 @@ class TicketStore(AbstractSessionObserver):
         Raises:
             MemoryError: there is no memory for the result. The round is kept for the next take.
         """
-        catch_up()
+        wait_for_finalizers()
         with self._lock:
             state = self._gates[gate]
             round_ = state.rounds[number]
@@ -182,7 +182,7 @@ class TicketStore(AbstractSessionObserver):
             round_.merged = self._merge(round_.held)
         return round_.merged
 
-    def _cut_take(self, gate: int, number: int, is_delivered: bool) -> None:
+    def _finalize_take(self, gate: int, number: int, is_delivered: bool) -> None:
         state = self._gates.get(gate)
         if state is not None and number in state.rounds:
             round_ = state.rounds.pop(number)
@@ -190,7 +190,7 @@ class TicketStore(AbstractSessionObserver):
             if round_ is not None and not is_delivered:
                 state.keep(round_)
 
-    def _merge(self, round_: list[Held]) -> list[NDArray[Any]]:
+    def _merge(self, round_: list[HeldGradient]) -> list[NDArray[Any]]:
         known = (held.row_shape for held in round_ if held.row_shape is not None)
         dims = tuple(size or 0 for size in self.spec.shape[1:])
         indices, values, _ = self._reducer.merge([held.block for held in round_], next(known, dims), len(round_))
@@ -203,18 +203,18 @@ class TicketStore(AbstractSessionObserver):
         with self._lock:
             self._gates.pop(number, None)
 
-    def _lifeline(
-        self, cut: Callable[[TicketStore, int, int, bool], None], gate: int, number: int
+    def _run_token(
+        self, callback: Callable[[TicketStore, int, int, bool], None], gate: int, number: int
     ) -> NDArray[np.int64]:
         reference = weakref.ref(self)
 
-        def on_cut(is_marked: bool) -> None:
+        def on_release(is_marked: bool) -> None:
             store = reference()
             if store is not None:
                 with store._lock:  # noqa: SLF001  # it is `self`, held weakly
-                    cut(store, gate, number, is_marked)
+                    callback(store, gate, number, is_marked)
 
-        return lifeline(on_cut).line
+        return run_token(on_release).array
 
     def _row_shape_of_round(self, gate: int) -> tuple[int, ...] | None:
         """Return what rows must be like in the open round, as far as can be known before the gate has spoken."""

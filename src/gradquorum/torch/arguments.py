@@ -25,7 +25,7 @@ def form_of(parameter: Any) -> Form:
     return tuple(parameter.shape), gradient_dtype(parameter)
 
 
-def check_row_shapes(parameters: list[Any], forms: list[Form]) -> None:
+def check_forms(parameters: list[Any], forms: list[Form]) -> None:
     """Check that gradients of the parameters still look as they did."""
     for i, (parameter, form) in enumerate(zip(parameters, forms, strict=True)):
         got = form_of(parameter)

@@ -59,12 +59,12 @@ def assign_grads(parameters: Any, gradients: Any) -> None:
     untouched = gradients.untouched if isinstance(gradients, GroupGradient) else ()
     assigned = {}
     for name, grad in gradients.items():
-        with _refusals_of_torch(name):
+        with _translate_errors(name):
             assigned[name] = parameters[name], grad_for(name, parameters[name], None if name in untouched else grad)
     before = [(parameter, parameter.grad) for parameter, _ in assigned.values()]
     try:
         for name, (parameter, grad) in assigned.items():
-            with _refusals_of_torch(name):
+            with _translate_errors(name):
                 parameter.grad = grad
     except BaseException:
         for parameter, grad in before:
@@ -73,7 +73,7 @@ def assign_grads(parameters: Any, gradients: Any) -> None:
 
 
 @contextlib.contextmanager
-def _refusals_of_torch(name: str) -> Iterator[None]:
+def _translate_errors(name: str) -> Iterator[None]:
     """Say in the library's words what PyTorch refuses: a byte order, steps backwards, strings, a layout."""
     try:
         yield

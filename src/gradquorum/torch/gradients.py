@@ -27,7 +27,7 @@ from gradquorum.core.values.receipts import ApplyReceipt
 _Tensor, _Parameter = torch.Tensor, torch.nn.Parameter
 _sparse_coo_tensor = torch.sparse_coo_tensor
 """Looking them up in a module that has a `__getattr__` takes as long as calling a function."""
-_HERE = torch.device("cpu")
+_CPU = torch.device("cpu")
 """Where arrays are: without it a sparse tensor goes to the user's default device."""
 
 
@@ -204,7 +204,7 @@ def _only_tensor(spec: Any, merged: Merged) -> Any:
     tensors = coo_tensors(_Tensor, indices, values)
     if tensors is not None and len(size) == values.ndim and None not in size:
         try:
-            return _sparse_coo_tensor(*tensors, size, device=_HERE, is_coalesced=True, check_invariants=False)
+            return _sparse_coo_tensor(*tensors, size, device=_CPU, is_coalesced=True, check_invariants=False)
         except RuntimeError:  # there can be no so large one
             pass
     return _as_any_tensor("", spec, member, None)
@@ -257,7 +257,7 @@ def as_sparse_tensor(indices: NDArray[np.int64], values: NDArray[Any], size: tup
         torch.from_numpy(indices[None]),
         as_tensor(values),
         size,
-        device=_HERE,
+        device=_CPU,
         is_coalesced=True,
         check_invariants=False,
     )

@@ -27,7 +27,7 @@ class HandedOut:
         """Note the merged gradient of a parameter. Only a weak reference is kept."""
         reference = self._gradients[i] = weakref.ref(grad)
         if parameter.requires_grad:
-            self._hooks.append(parameter.register_hook(_looking(i, reference, self._zeroed)))
+            self._hooks.append(parameter.register_hook(_zero_check(i, reference, self._zeroed)))
 
     def still_in(self, i: int, grad: Any) -> bool:
         """Tell whether a parameter's `.grad` is the merged one, or that one added to, and was not zeroed."""
@@ -55,13 +55,13 @@ def _remove(hooks: list[Any]) -> None:
         hooks.pop().remove()
 
 
-def _looking(i: int, reference: weakref.ref[Any], zeroed: set[int]) -> Callable[[Any], None]:
-    def look(_: Any) -> None:
+def _zero_check(i: int, reference: weakref.ref[Any], zeroed: set[int]) -> Callable[[Any], None]:
+    def check(_: Any) -> None:
         grad = reference()
         if grad is not None and _is_zero(grad):
             zeroed.add(i)
 
-    hook: Callable[[Any], None] = unserializable_hook(look)  # a model that is sent to another process leaves it here
+    hook: Callable[[Any], None] = unserializable_hook(check)  # a model that is sent to another process leaves it here
     return hook
 
 

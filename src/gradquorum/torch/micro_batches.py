@@ -15,7 +15,7 @@ from gradquorum.core.inputs.arguments import check_count
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.values.gradients import GroupGradient
 from gradquorum.targets.local import LocalTarget
-from gradquorum.torch.arguments import check_max_norm, check_parameters, check_row_shapes, form_of
+from gradquorum.torch.arguments import check_forms, check_max_norm, check_parameters, form_of
 from gradquorum.torch.clipping import scale_down
 from gradquorum.torch.gradients import as_sparse_tensor, as_tensor, like_parameter
 from gradquorum.torch.handed_out import HandedOut
@@ -167,7 +167,7 @@ class MicroBatchAccumulator:
             ResourceExhaustedError: there is no memory. If the merge failed, the micro-batch has been moved in, and
                 `flush()` tries again; otherwise nothing has changed.
         """
-        check_row_shapes(self._parameters, self._forms)
+        check_forms(self._parameters, self._forms)
         gradients, layouts = self._collect()
         receipt = self._group.apply(gradients, local_step=None, weight=weight)
         for parameter in self._parameters:
@@ -195,7 +195,7 @@ class MicroBatchAccumulator:
         """
         if self._taken is None and not self._group.num_undelivered and not self._group.num_accumulated():
             return False
-        check_row_shapes(self._parameters, self._forms)
+        check_forms(self._parameters, self._forms)
         grads = [(i, parameter.grad) for i, parameter in enumerate(self._parameters)]
         if any(grad is not None and not self._handed_out.is_zeroed(i, grad) for i, grad in grads):
             raise InvalidArgumentError(

@@ -26,10 +26,10 @@ from gradquorum.training.requirement import check_membership, check_requirement
 from gradquorum.training.updates import AbstractUpdate, make_update
 from gradquorum.training.worker import ReplicaWorker
 
-_LOOK_SECONDS = 0.1
+_POLL_SECONDS = 0.1
 """How long a chief waits before it looks again who is there, and whether a worker has failed."""
 
-_LOOK_FOR_BACKUPS_SECONDS = 1.0
+_CHECK_BACKUPS_SECONDS = 1.0
 
 _logger = logging.getLogger("gradquorum")
 
@@ -140,7 +140,7 @@ class SyncReplicas:
         """For each worker the last sequence judged before `_heard_step` was published. Guarded by _running."""
         self._heard_step = 0
         self._has_backups = False
-        self._looked_at = 0.0
+        self._backups_checked_at = 0.0
         """When it was last asked whether there are any, on the monotonic clock. Both are guarded by _running."""
         self._taken: tuple[Any, int] | None = None
         """A merged round and its step until `update` is given it: after Ctrl-C the next `run` begins with it.
@@ -228,7 +228,7 @@ class SyncReplicas:
                     if self._taken is None:
                         if rounds is not None:
                             with _until_closed():
-                                self._look_for_backups()
+                                self._check_backups()
                         try:
                             self._wait(timeout)
                         except UnavailableError as error:
@@ -278,24 +278,24 @@ class SyncReplicas:
             self._raise_failure()
             try:
                 with _until_closed():
-                    left = deadline.left(_LOOK_SECONDS)
+                    left = deadline.left(_POLL_SECONDS)
                     self._taken = self._requirement.take(self._group, left)
                 return
             except DeadlineExceededError as error:
                 if deadline.passed:
-                    raise self._late(error, f"after {timeout} s") from None
+                    raise self._deadline_error(error, f"after {timeout} s") from None
                 if wait.is_due():
-                    _logger.warning("%s", self._late(error, f"for {wait.seconds:.0f} s now"))
+                    _logger.warning("%s", self._deadline_error(error, f"for {wait.seconds:.0f} s now"))
             except UnavailableError:
                 self._raise_failure()  # the reason why somebody left comes before that somebody has
                 raise
 
-    def _look_for_backups(self) -> None:
+    def _check_backups(self) -> None:
         """Say so when no more workers are left than a round needs. Looks once a second at most."""
         need, now = self._requirement.fixed, monotonic()
-        if need is None or now - self._looked_at < _LOOK_FOR_BACKUPS_SECONDS:
+        if need is None or now - self._backups_checked_at < _CHECK_BACKUPS_SECONDS:
             return
-        self._looked_at, had_backups = now, self._has_backups
+        self._backups_checked_at, had_backups = now, self._has_backups
         live = self._group.num_workers
         self._has_backups = live * self._max_per_worker > need
         if had_backups and not self._has_backups:
@@ -306,7 +306,7 @@ class SyncReplicas:
                 need,
             )
 
-    def _late(self, error: DeadlineExceededError, how_long: str) -> DeadlineExceededError:
+    def _deadline_error(self, error: DeadlineExceededError, how_long: str) -> DeadlineExceededError:
         """Return an error that says whom the chief waits for."""
         with _until_closed():
             now = self._last_sequences()

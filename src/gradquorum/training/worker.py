@@ -18,7 +18,7 @@ from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 from gradquorum.targets.futures import LongWait
 
-_LOOK_SECONDS = 0.5
+_POLL_SECONDS = 0.5
 """How long a worker waits for a step before it looks whether the round has gone back."""
 
 _logger = logging.getLogger("gradquorum")
@@ -35,7 +35,7 @@ class ReplicaWorker:
         See `SyncReplicas`.
     """
 
-    _offered_by = "apply"
+    _apply_method = "apply"
 
     def __init__(
         self,
@@ -57,7 +57,7 @@ class ReplicaWorker:
         """About gradients that come without `begin`."""
         self._left = False
         self._process = os.getpid()
-        self._over = False
+        self._training_closed = False
         """Whether the training was closed under this worker."""
 
     @property
@@ -89,7 +89,7 @@ class ReplicaWorker:
             ClosedError: the training is closed, or this worker has left.
         """
         deadline = Deadline(check_timeout(timeout))
-        with self._watch_for_the_end():
+        with self._detect_close():
             if self._wait_for is not None:
                 self._wait(self._wait_for, deadline)
                 self._wait_for = None
@@ -101,7 +101,7 @@ class ReplicaWorker:
         wait = LongWait()
         while True:
             try:
-                self._group.wait_published(step, timeout=deadline.left(_LOOK_SECONDS))
+                self._group.wait_published(step, timeout=deadline.left(_POLL_SECONDS))
                 return
             except DeadlineExceededError as error:
                 if self._is_wanted():
@@ -132,7 +132,7 @@ class ReplicaWorker:
             try:
                 step = self.begin()
             except (CancelledError, ClosedError):
-                if self._over:
+                if self._training_closed:
                     return
                 raise
             yield step
@@ -157,7 +157,7 @@ class ReplicaWorker:
             InvalidArgumentError: the gradient is invalid. Nothing has changed. Other errors are those of that method.
         """
         options = {"weight": weight, "copy": copy, "timeout": timeout}
-        with self._watch_for_the_end():
+        with self._detect_close():
             receipt = offer(self._worker, gradient, options)
         if receipt.status is ApplyStatus.REFUSED and self._wait_for is not None and not self._has_warned:
             self._has_warned = True
@@ -185,12 +185,12 @@ class ReplicaWorker:
         return None
 
     @contextlib.contextmanager
-    def _watch_for_the_end(self) -> Iterator[None]:
+    def _detect_close(self) -> Iterator[None]:
         """Note that the training was closed if a call of ours raises an error that has no other cause."""
         try:
             yield
         except (CancelledError, ClosedError):
-            self._over = not self._left and os.getpid() == self._process  # a forked child is told that it is one
+            self._training_closed = not self._left and os.getpid() == self._process
             raise
 
     def leave(self) -> None:
@@ -205,7 +205,7 @@ class ReplicaWorker:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
-        ended = self._over and isinstance(error, (CancelledError, ClosedError))
+        ended = self._training_closed and isinstance(error, (CancelledError, ClosedError))
         if isinstance(error, Exception) and not ended:
             self._report(self.name, error)  # before leaving, which may wake the chief
         self.leave()

@@ -14,7 +14,7 @@ from gradquorum.cli.demo.corpus import MAX_BYTES, Corpus, TextError, python_docu
 from gradquorum.cli.demo.report import Report
 from gradquorum.cli.demo.study_command import STUDY_STRAGGLER, check_study, make_study
 from gradquorum.cli.demo.training import Engine, Examples, Progress, Settings, Training
-from gradquorum.cli.launch import Place, chosen_number, chosen_place, described, worker_options
+from gradquorum.cli.launch import Place, count_workers, describe_workers, open_place, worker_options
 from gradquorum.core.engine import available_engines, engine_name
 
 WORDS_TO_READ = 400_000  # over all epochs, when --epochs is not given: the Python documentation seven times
@@ -110,7 +110,7 @@ def demo(
         )
     if study is None and click.get_current_context().get_parameter_source("seeds") is not ParameterSource.DEFAULT:
         raise click.BadParameter("only a study has several: give --study too, or --seed", param_hint="'--seeds'")
-    num_workers = chosen_number(workers, processes, on_ray)
+    num_workers = count_workers(workers, processes, on_ray)
     if required is not None and required > num_workers:
         option = "--workers" if processes is None else "--processes"
         raise click.BadParameter(f"{required} is more than {option} {num_workers}", param_hint="'--required'")
@@ -130,18 +130,18 @@ def demo(
         engine=engine or cast("Engine", engine_name),  # by name: which one it is, we say ourselves
     )
     report = Report()
-    what_is_read = (
+    corpus_summary = (
         f"{len(corpus.ids):,} words of {_name(text)}, {len(corpus.words):,} different; "
         f"{len(examples.pairs):,} pairs of neighbours"
     )
     if study is not None:
         studied = check_study(settings, study, seeds, compare)
-        report.line(what_is_read)
+        report.line(corpus_summary)
         make_study(examples, studied, study, report)
         report.line(f"gradquorum demo --study: succeeded in {time.perf_counter() - start:.0f} s")
         return
-    report.line(what_is_read)
-    with chosen_place(processes, on_ray) as place:
+    report.line(corpus_summary)
+    with open_place(processes, on_ray) as place:
         _train(examples, settings, place, epochs or _default_epochs(corpus), report)
         if compare and num_workers > 1:
             _compare_quorums(examples, settings, place, compare, report)
@@ -151,7 +151,7 @@ def demo(
 def _train(examples: Examples, settings: Settings, place: Place, epochs: int, report: Report) -> None:
     """Train, showing progress, and print what the vectors have learned."""
     quorum = f"quorum {settings.required}; epochs {epochs}"
-    report.line(f"{described(settings.workers, place)}{_sleeping(settings)}; {quorum}; {settings.engine} engine")
+    report.line(f"{describe_workers(settings.workers, place)}{_sleeping(settings)}; {quorum}; {settings.engine} engine")
     training = Training(examples, settings, place)
     num_pairs = epochs * len(examples.pairs)
     with report.training(training, num_pairs) as on_step:
@@ -172,7 +172,7 @@ def _compare_quorums(examples: Examples, settings: Settings, place: Place, secon
         training = Training(examples, replace(settings, required=required), place)
         progress = training.run(seconds=seconds)
         rows.append((f"{required} of {settings.workers}", progress, training.held_out_loss()))
-    title = f"after {seconds} s from the start, {described(settings.workers, place)}{_sleeping(settings)}:"
+    title = f"after {seconds} s from the start, {describe_workers(settings.workers, place)}{_sleeping(settings)}:"
     report.comparison(title, rows)
 
 

@@ -17,7 +17,7 @@ import numpy.typing as npt
 import gradquorum as gq
 from gradquorum.cli.demo.corpus import Corpus, Ids
 from gradquorum.cli.demo.model import Adagrad, Batch, NegativeSampler, WordVectors
-from gradquorum.cli.launch import Place, at_work
+from gradquorum.cli.launch import Place, launch_workers
 from gradquorum.core.values.gradients import GroupGradient
 
 Engine = Literal["native", "reference"]
@@ -213,7 +213,7 @@ class Training:
             Worker(index, self._settings, self._examples, self.vectors, self._group, self._stale)
             for index in range(self._settings.workers)
         ]
-        with at_work(workers, self._place, self._group, seconds):
+        with launch_workers(workers, self._place, self._group, seconds):
             start = time.perf_counter()
             for gradients in self._group.rounds(self._settings.required):  # each turn is a step, published at its end
                 self._update(gradients)
