@@ -179,7 +179,7 @@ def test_round_whose_merge_failed_is_kept(store, monkeypatch):
     assert Take(store).fetch() == [[7.0]]
 
 
-def test_lifeline_that_is_cut_while_the_store_is_at_work_is_no_deadlock(store):
+def test_token_that_is_released_while_the_store_is_at_work_is_no_deadlock(store):
     take = Take(store)
     take.merge(offer(store, 7.0))
     with store._lock:
@@ -192,7 +192,7 @@ def test_lifeline_that_is_cut_while_the_store_is_at_work_is_no_deadlock(store):
 
 
 @pytest.mark.usefixtures("gqtf")
-def test_ctrl_c_while_lifelines_are_caught_up_with_holds_up_nobody(run_thread):
+def test_ctrl_c_while_waiting_for_finalizers_holds_up_nobody(run_thread):
     from gradquorum.tensorflow.run_finalizers import wait_for_finalizers
 
     entry = 0

@@ -1,4 +1,4 @@
-"""The documented classes: they check their input and pass it to their target."""
+"""The sparse and the dense accumulator."""
 
 from __future__ import annotations
 

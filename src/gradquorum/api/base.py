@@ -1,4 +1,4 @@
-"""What accumulators and groups share: everything that does not depend on the members of the round."""
+"""Base class of accumulators and groups, and the pickling of their handles."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ from gradquorum.targets.interface import AbstractTarget
 R = TypeVar("R")
 
 _POLL_SECONDS = 0.01
-"""How often somebody who waits for workers looks who is there."""
+"""Polling interval of `wait_for_workers`."""
 
 _logger = logging.getLogger("gradquorum")
 
@@ -74,13 +74,13 @@ class AbstractAccumulator(ABC, Generic[R]):
         self._target: AbstractTarget = open_target(spec, shared_name, target)
         self._warned_stale = False
         self._newest_workers: weakref.WeakValueDictionary[int | str, Any] = weakref.WeakValueDictionary()
-        """What `worker` has returned last for each name."""
+        """The newest worker handle of each name."""
         self._needs_worker = spec.options.needs_worker
         self._weight_dtypes = [dtype for dtype in spec.weight_dtypes() if dtype is not None]
 
     @classmethod
     def _attached(cls, spec: RoundSpec, shared_name: str | None, name: str, target: object) -> Self:
-        """Return a handle made from a spec that has been checked."""
+        """Return a handle for a validated spec, bypassing the subclass's constructor."""
         self = cls.__new__(cls)
         AbstractAccumulator.__init__(self, spec, shared_name, name, target)
         return self
@@ -429,14 +429,14 @@ class AbstractAccumulator(ABC, Generic[R]):
         timeout: Any,
         warn_stale: bool = True,
     ) -> ApplyReceipt | None:
-        """Do what checking and `_apply` do, faster; None, and nothing has happened, if that needs a closer look."""
+        """Fast path of apply. Returns None, without side effects, if the input needs full validation."""
         if local_step is not None and (type(local_step) is not int or not -MAX_INT64 <= local_step <= MAX_INT64):
             return None
         try:
             options = self._check_options(local_step, worker, sequence, weight, copy, timeout)
             receipt = self._target.apply_plain(indices, values, options)
         except InvalidArgumentError:
-            return None  # the gradient is looked at before its terms
+            return None  # full validation reports an invalid gradient before invalid options
         if local_step == 0 and warn_stale and receipt is not None and receipt.status is ApplyStatus.STALE:
             self._warn_stale(receipt)
         return receipt
@@ -479,7 +479,7 @@ class AbstractAccumulator(ABC, Generic[R]):
 
     @abstractmethod
     def _build(self, merged: Merged) -> R:
-        """Return what a take returns."""
+        """Convert a merged round to the result of a take."""
 
     def _check_take(self, num_required: Any, exact: bool) -> int:
         number = as_integer("num_required", num_required)
@@ -500,7 +500,7 @@ class AbstractAccumulator(ABC, Generic[R]):
         return self._target.take(number, check_timeout(timeout), exact, self._build)
 
     def _take_with_step(self, num_required: int, timeout: float | None) -> tuple[R, int]:
-        """Take, and return the round's step as well, which an array does not say."""
+        """Take a round, and return it with its step, which a dense result does not carry."""
         number = self._check_take(num_required, exact=False)
         return self._target.take(number, timeout, False, lambda merged: (self._build(merged), merged.step))
 
@@ -521,15 +521,15 @@ class AbstractAccumulator(ABC, Generic[R]):
 
     def _iterate(self, num_required: int, rounds: Iterable[int], timeout: float | None) -> Generator[R, None, None]:
         try:
-            # Whoever updated last may have stopped, or saved the round, before the end of the body: without this the
-            # workers would wait for that step for ever.
+            # The last taker may have stopped, or saved the round, before it published. Without this, the workers would
+            # wait for that step for ever.
             step = self.global_step
             if self.published_step < step and not self.num_undelivered:
                 self._target.control(control.Publish(step, only_raise=True))
             for _ in rounds:
                 result, step = self._take_with_step(num_required, timeout)
                 yield result
-                del result  # the caller's from here on
+                del result  # keep no reference while waiting for the next round
                 self._target.control(control.Publish(step + 1, only_raise=True))
         except CancelledError:
             return
@@ -551,7 +551,7 @@ def reattach(
     address: str,
     authkey: bytes | None,
 ) -> AbstractAccumulator[Any]:
-    """Unpickle a handle: attach to the round that it was a handle on.
+    """Unpickle a handle by attaching to its round.
 
     Raises:
         ClosedError: the round has been closed, or is not at this server any more.
@@ -567,9 +567,9 @@ def reattach(
 
 
 def spawning_key(address: str) -> bytes | None:
-    """Return the key that a user gave for a server, if this handle is on its way to a child that is being started.
+    """Return the user's key for a server, but only while a handle is pickled for a child process being spawned.
 
-    Otherwise it stays here: nobody knows where a pickle ends up.
+    Other pickles never contain the key: they may be stored or sent anywhere.
     """
     context = sys.modules.get("multiprocessing.context")
     if context is None or context.get_spawning_popen() is None or address == "ray":

@@ -1,4 +1,4 @@
-"""Access to rounds that live in a server: `connect`, `attach`, and unpickling a handle."""
+"""Access to shared rounds: `connect` and `attach`."""
 
 from __future__ import annotations
 

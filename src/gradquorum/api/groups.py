@@ -1,4 +1,4 @@
-"""Several tables whose gradients move together: one round with several members."""
+"""Accumulator groups: one round for the gradients of several tables."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ from gradquorum.targets.process.server.service import Service
 
 
 class GroupOptions(TypedDict, total=False):
-    """What `Server.group` passes on to the class, for type checkers."""
+    """Keyword arguments of `Server.group`, for type checkers."""
 
     name: str
     order: Literal["arrival", "worker"]
@@ -36,7 +36,7 @@ class GroupOptions(TypedDict, total=False):
 
 
 class AccumulatorOptions(GroupOptions, total=False):
-    """The same for `Server.accumulator`."""
+    """Keyword arguments of `Server.accumulator`, for type checkers."""
 
     reduction_type: Reduction
 
@@ -185,7 +185,7 @@ class Server(AbstractServer):
         return self._service.close()
 
     def _open(self, spec: RoundSpec | None, shared_name: str) -> AbstractTarget:
-        """Return a handle of this process."""
+        """Open a round for this process, bypassing the socket."""
         return self._service.open(spec, shared_name)
 
     def __enter__(self) -> Self:

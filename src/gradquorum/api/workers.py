@@ -1,4 +1,4 @@
-"""What `worker(name)` returns: a handle with the worker's name, its next sequence number and its step."""
+"""Worker handles, which keep a worker's name, next sequence number and step."""
 
 from __future__ import annotations
 
@@ -80,14 +80,14 @@ class AbstractWorker:
             newest = self._accumulator._newest_workers.get(self._name, self)
             if newest is self or not newest._live:
                 self._accumulator._target.leave(self._name)
-            self._live = False  # last: what Ctrl-C has cut off is finished by the next one
+            self._live = False  # last, so that the next call finishes one that Ctrl-C interrupted
 
     def _check_live(self) -> None:
         if not self._live:
             raise ClosedError(f"worker {self._name!r} has left; ask for a new handle with worker({self._name!r})")
 
     def _offer(self, gradients: CheckedGradient, weight: float, copy: bool, timeout: float | None) -> ApplyReceipt:
-        """Apply with the next number."""
+        """Apply with the next sequence number."""
         self._check_live()
         options = self._name, self._sequence, weight, copy, timeout
         try:
@@ -99,11 +99,11 @@ class AbstractWorker:
         return self._offer(gradients, weight, copy, timeout)
 
     def _catch_up(self) -> None:
-        """Go on behind the numbers of a later state, if one was loaded since."""
+        """Skip the sequence numbers that are already used, as after a later state was loaded."""
         self._sequence = max(self._sequence, self._accumulator.last_sequence(self._name) + 1)
 
     def _judged(self, receipt: ApplyReceipt) -> ApplyReceipt:
-        """Use up the number, which a failed call does not; warn if gradients are dropped for want of a `begin`."""
+        """Advance the sequence number; warn if the gradient is stale because `begin` was never called."""
         self._sequence += 1
         if receipt:
             return receipt

@@ -13,7 +13,7 @@ from gradquorum.cli.output import drop_output
 
 __all__ = ["main"]
 
-_INTERRUPTED = 130  # what shells expect of a program that Ctrl-C ended: 128 + SIGINT
+_INTERRUPTED = 130  # the shells' convention for Ctrl-C: 128 + SIGINT
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

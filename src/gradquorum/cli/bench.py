@@ -1,4 +1,4 @@
-"""`gradquorum bench`: what gathering gradients of a given size takes on this machine."""
+"""`gradquorum bench`: the cost of a round on this machine, for gradients of a given size."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ import gradquorum as gq
 from gradquorum.cli.launch import count_workers, describe_workers, launch_workers, open_place, worker_options
 from gradquorum.core.engine import engine_name
 
-_MAX_BYTES = 2**32  # of a gradient of each worker
-_BYTES_OF_A_WORKER = 2**26  # of its gradients, which differ, as in training, and so are not all in the caches
+_MAX_BYTES = 2**32  # limit for one gradient of every worker together
+_BYTES_OF_A_WORKER = 2**26  # each worker cycles through this much, so that it is not all cached
 _MAX_DIFFERENT = 16
 
 

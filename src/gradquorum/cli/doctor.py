@@ -1,4 +1,4 @@
-"""`gradquorum doctor`: does everything work on this machine?"""
+"""`gradquorum doctor`: a check of the installation."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _EXTRAS = {
     "tensorflow": ("tensorflow", "gradquorum.tensorflow"),
     "ray": ("ray", "gradquorum.ray"),
 }
-"""For each extra its package, and what of ours needs it."""
+"""For each extra, its package and the module of ours that needs it."""
 
 
 @click.command(short_help="Check that this installation works.")

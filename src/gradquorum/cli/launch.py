@@ -1,4 +1,4 @@
-"""The workers of a command: threads, processes or tasks of Ray. They begin together, and end with their accumulator."""
+"""Launching the workers of a command as threads, processes or Ray tasks."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from gradquorum.api.base import AbstractAccumulator
 from gradquorum.targets.ray.local_cluster import local_cluster
 
 Place = gq.Server | Literal["ray"] | None
-"""Where workers and gradients are: with a server, on a Ray cluster of this machine, or in this process."""
+"""Location of the round and its workers: a server, a local Ray cluster, or this process (None)."""
 
 _OPTIONS = [
     click.option("--workers", type=click.IntRange(1, 64), show_default="4", help="Number of worker threads."),
@@ -54,7 +54,7 @@ def count_workers(workers: int | None, processes: int | None, on_ray: bool) -> i
 
 @contextlib.contextmanager
 def open_place(processes: int | None, on_ray: bool) -> Iterator[Place]:
-    """Have the place that the options ask for."""
+    """Start the server or the Ray cluster that the options ask for, if any."""
     if on_ray:
         with local_cluster():
             yield "ray"
@@ -66,7 +66,7 @@ def open_place(processes: int | None, on_ray: bool) -> Iterator[Place]:
 
 
 def describe_workers(number: int, place: Place) -> str:
-    """Return the words for so many workers at a place."""
+    """Describe the number and kind of workers."""
     if place is None:
         return f"{number} workers"
     return f"{number} {'tasks on Ray' if place == 'ray' else 'worker processes'}"
@@ -76,7 +76,7 @@ def describe_workers(number: int, place: Place) -> str:
 def launch_workers(
     workers: Sequence[Callable[[], Any]], place: Place, accumulator: AbstractAccumulator[Any], seconds: float | None
 ) -> Iterator[list[Future[Any]]]:
-    """Call workers where they belong, and yield their futures when all have begun; at the end of the block, end them.
+    """Start the workers and yield their futures once all have joined; stop them at the end of the block.
 
     A worker begins by `accumulator.worker(name)`, and returns when the accumulator is closed. That happens at the end
     of the block, after so many seconds, and as soon as a worker fails or dies.
@@ -133,5 +133,5 @@ class _RayExecutor(Executor):
 
 
 def _call(call: Callable[..., Any], arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
-    """Make a call in a task."""
+    """Run a call inside a Ray task."""
     return call(*arguments, **options)

@@ -15,10 +15,10 @@ from prometheus_client import REGISTRY, make_wsgi_app
 from gradquorum.metrics import ServerCollector
 
 _MAX_SECONDS = 10.0
-"""How long a client may take to ask and to read the answer."""
+"""Time limit for one request and its response."""
 _NO_DESCRIPTOR_SECONDS = 0.1
 _MAX_CLIENTS = 16
-"""Each takes a thread and a descriptor. Further ones are turned away."""
+"""Limit of concurrent clients, each of which takes a thread and a descriptor."""
 
 
 class _Handler(WSGIRequestHandler):
@@ -55,7 +55,7 @@ class _Port(ThreadingMixIn, WSGIServer):
             raise
 
     def process_request_thread(self, request: Any, client_address: Any) -> None:
-        """Answer, and let the next one come."""
+        """Answer within the time limit, then free the client's slot."""
         deadline = threading.Timer(_MAX_SECONDS, _hang_up, [request])
         try:
             deadline.start()
@@ -69,7 +69,7 @@ class _Port(ThreadingMixIn, WSGIServer):
 
 
 def _hang_up(connection: socket.socket) -> None:
-    """End what a thread may wait for on a connection."""
+    """Shut a connection down, which wakes a thread that is blocked on it."""
     with contextlib.suppress(OSError):  # it is closed already
         connection.shutdown(socket.SHUT_RDWR)
 
@@ -78,7 +78,7 @@ def serve_metrics(address: str, authkey: bytes | None, host: str, port: int) -> 
     """Serve the metrics of a server from a thread, and return their URL.
 
     Raises:
-        OSError: nobody can listen there.
+        OSError: the address cannot be bound.
     """
     http_server = _Port(host, port)
     REGISTRY.register(ServerCollector(address, authkey))

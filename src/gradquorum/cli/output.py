@@ -7,6 +7,6 @@ import sys
 
 
 def drop_output() -> None:
-    """Print nothing from here on, as nobody reads it any more; the interpreter would fail to flush it at its end."""
+    """Redirect a broken standard output to the null device, so that the flush at exit does not fail."""
     with open(os.devnull, "w") as nowhere:
         os.dup2(nowhere.fileno(), sys.stdout.fileno())

@@ -89,7 +89,7 @@ def serve(
     logging.basicConfig(format="%(asctime)s %(levelname)s: %(message)s")
     stopped = SignalSafeEvent()
     for number in _ENDING:
-        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # as nohup has it
+        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # respect nohup
             signal.signal(number, lambda *_: stopped.set())
     authkey = read_key(authkey_file)
     try:
@@ -105,28 +105,28 @@ def serve(
     try:
         with server:
             _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-            with contextlib.suppress(ValueError):  # Linux can refuse even the limit that there is
+            with contextlib.suppress(ValueError):  # Linux can refuse even the current hard limit
                 resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # each client takes three or more
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, _ENDING)  # they are blocked if whoever started us waits for them
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, _ENDING)  # the parent may have blocked them
             if metrics is not None:
                 _say(f"gradquorum serve: metrics at {_serve_metrics(server.address, authkey, *metrics)}")
             _say(f"gradquorum serve: listening at {server.address}")
             while not stopped.wait(1.0):  # a signal that comes just before a wait begins does not end it
                 pass
-    except GradQuorumError as error:  # what a client waits for is answered to that client
+    except GradQuorumError as error:  # errors of a request go to its client, not here
         raise click.ClickException(str(error)) from None
     _say("gradquorum serve: closed")
 
 
 def _fill_standard_streams() -> None:
-    """Open what the supervisor has closed: a file of ours would get its number, and then what others print."""
+    """Reopen closed standard streams. Otherwise one of our files would get their number, and stray output."""
     while (opened := os.open(os.devnull, os.O_RDWR)) <= _STDERR:
         os.set_inheritable(opened, True)
     os.close(opened)
 
 
 def _serve_metrics(address: str, authkey: bytes | None, host: str, port: int) -> str:
-    """Serve the metrics of a server from a thread, and return where."""
+    """Serve the metrics of a server from a thread, and return their URL."""
     try:
         from gradquorum.cli.metrics_port import serve_metrics
     except ImportError as error:

@@ -1,4 +1,4 @@
-"""`gradquorum top`: what the rounds of a server wait for."""
+"""`gradquorum top`: a live view of the rounds of a server."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from gradquorum.targets.interface import PRIVATE
 
 _EVERY_SECONDS = 1.0
 _MAX_NAMES = 8
-"""Of workers in one cell."""
+"""Most worker names in one cell."""
 _WIDE = 1000
-"""Columns where there is no terminal: each round has one line."""
+"""Width without a terminal, so that each round fits on one line."""
 
 
 @click.command(short_help="Show what the rounds of a server wait for.")
@@ -80,5 +80,5 @@ def _names(workers: Collection[Worker]) -> Text:
 
 
 def _shown(name: str) -> Text:
-    """Return a name as it is, without markup; one that would write elsewhere on a terminal as an escaped string."""
+    """Return a name without markup, escaped if it has control characters."""
     return Text(name if name.isprintable() else ascii(name))

@@ -1,4 +1,4 @@
-"""Gradients between JAX and accumulators."""
+"""Apply and take for JAX, inside and outside of traced functions."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def as_bcoo(ids: Any, rows: Any, num_rows: int) -> Any:
         BCOO(float32[10, 3], nse=2, n_dense=1)
     """
     if isinstance(ids, (list, tuple)) and not is_tracing(ids):
-        ids = np.asarray(ids)  # as one array: else each number is looked at by itself
+        ids = np.asarray(ids)  # one leaf to check, instead of one for each id
     _check_integers(ids)
     ids, rows = jnp.asarray(ids), jnp.asarray(rows)
     if ids.ndim != 1 or rows.shape[:1] != ids.shape:
@@ -42,7 +42,7 @@ def as_bcoo(ids: Any, rows: Any, num_rows: int) -> Any:
     if not jnp.issubdtype(ids.dtype, jnp.integer):
         if ids.size:
             raise InvalidDTypeError(f"ids: expected integers, got {ids.dtype}")
-        ids = jnp.zeros(0, id_dtype())  # of an empty list, which is float32
+        ids = jnp.zeros(0, id_dtype())  # an empty list became float32
     return BCOO((rows, ids[:, None]), shape=(num_rows, *rows.shape[1:]))
 
 
@@ -153,7 +153,7 @@ def take_grad(
         built = build_result(accumulator, merged)
         taken = {"": built} if "" in specs else built
         result = {name: narrow_and_pad(name, specs[name], taken[name], sizes.get(name)) for name in specs}
-        # On a CPU that is the same memory, which nobody else has.
+        # On a CPU this does not copy, which is safe: the result has no other owner.
         return jax.tree.map(jax.device_put, result) if size is None else result
 
     def take() -> Any:
@@ -203,7 +203,7 @@ def _as_matrix(spec: SparseSpec | DenseSpec, taken: Any) -> Any:
 
 
 def _specs(accumulator: Any) -> Mapping[str, SparseSpec | DenseSpec]:
-    """Return the spec of each member; the one of an accumulator is called ""."""
+    """Return the spec of each member. The only member of an accumulator has the name ""."""
     if not isinstance(accumulator, AbstractAccumulator):
         raise InvalidArgumentError(f"accumulator: expected an accumulator or a group, got {type(accumulator).__name__}")
     return spec_of(accumulator).members
@@ -220,7 +220,7 @@ def _sizes(specs: Mapping[str, SparseSpec | DenseSpec], size: Any) -> dict[str, 
 
 
 def _result_of(name: str, spec: SparseSpec | DenseSpec, size: int | None) -> Any:
-    """Return what a traced function gets: it must be known before anything is taken."""
+    """Return the shapes and dtypes of a take's result, which a traced function must know in advance."""
     dims = spec.shape if isinstance(spec, DenseSpec) else spec.shape[1:]
     if not spec.shape or any(dim is None for dim in dims):
         raise InvalidArgumentError(
@@ -233,7 +233,7 @@ def _result_of(name: str, spec: SparseSpec | DenseSpec, size: int | None) -> Any
 
 
 def narrow_and_pad(name: str, spec: SparseSpec | DenseSpec, gradient: Any, size: int | None) -> Any:
-    """Return a reduced gradient with ids that JAX's integers hold, padded to a size if there is one."""
+    """Narrow the ids of a merged gradient to JAX's integer type, and pad it to `size` rows if that is given."""
     if not isinstance(gradient, SparseGradient):
         return gradient
     indices, values, _ = gradient
@@ -250,7 +250,7 @@ def narrow_and_pad(name: str, spec: SparseSpec | DenseSpec, gradient: Any, size:
             f"{name or 'size'}: expected a size of {len(indices)} or more, as the round has so many rows, got {size}. "
             "The round is kept for the next take"
         )
-    if values.shape[1:] != spec.shape[1:]:  # as may be: a declared shape need not say all dims of a row
+    if values.shape[1:] != spec.shape[1:]:  # a declared shape may omit trailing dims of a row
         raise InvalidArgumentError(
             f"{name or 'shape'}: expected rows of the declared shape {spec.shape[1:]}, got {values.shape[1:]}. "
             "The round is kept for the next take"
@@ -259,7 +259,7 @@ def narrow_and_pad(name: str, spec: SparseSpec | DenseSpec, gradient: Any, size:
 
 
 def _check_integers(tree: Any) -> None:
-    """Refuse integers that JAX would cut to other ones, without a word."""
+    """Refuse integers that JAX would silently truncate."""
     for leaf in jax.tree.leaves(tree):
         if isinstance(leaf, jax.Array):
             continue
@@ -280,13 +280,13 @@ def id_dtype() -> np.dtype[Any]:
 
 
 def padding_id(num_rows: int | None) -> int:
-    """Return the id of padding: right behind the table, as in a BCOO matrix."""
+    """Return the id of padding rows: one past the table's last row, as in a BCOO matrix."""
     most = int(np.iinfo(id_dtype()).max)
     return most if num_rows is None else min(num_rows, most)
 
 
 def pad_rows(indices: Any, values: Any, size: int, padding: int) -> tuple[Any, Any]:
-    """Return ids and rows filled up to a size."""
+    """Return ids and rows padded to a size."""
     ids = np.full(size, padding, id_dtype())
     rows = np.zeros((size, *values.shape[1:]), values.dtype)
     ids[: len(indices)], rows[: len(indices)] = indices, values

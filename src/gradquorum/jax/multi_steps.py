@@ -103,7 +103,7 @@ class MultiSteps:
         check_choice("reduction_type", reduction_type, ("MEAN", "SUM", "MEAN_BY_COUNT"))
         self._reduction_type = reduction_type
         self._on_nonfinite = on_nonfinite
-        self._make_group([Leaf("", (1,), np.dtype(np.float32), sparse=False)]).close()  # refuses what cannot be
+        self._make_group([Leaf("", (1,), np.dtype(np.float32), sparse=False)]).close()  # validates the options
 
     def init(self, params: Any) -> MultiStepsState:
         """Return the state before the first gradient.
@@ -150,7 +150,7 @@ class MultiSteps:
             accepted, held, due, merged = self._exchange(state.window, form, gradients)
             state = state._replace(mini_step=held, num_skipped=state.num_skipped + jnp.where(accepted, 0, 1))
             return self._advance(due, merged, form, structure, state, params, extra)
-        jax.block_until_ready(state.mini_step)  # a jitted update may still be on its way to the window
+        jax.block_until_ready(state.mini_step)  # a jitted update may not have reached the window yet
         accepted, due = self._hold(state.window, form, gradients)
         state = state._replace(num_skipped=state.num_skipped + (0 if accepted else 1))
         if due:
@@ -172,7 +172,7 @@ class MultiSteps:
         window = state.window
         if is_tracing():
             raise InvalidArgumentError("flush: expected a call outside of traced functions")
-        jax.block_until_ready(state.mini_step)  # a jitted update may still be on its way to the window
+        jax.block_until_ready(state.mini_step)  # a jitted update may not have reached the window yet
         if window.form is None or not (window.num_held or window.form.group.num_undelivered):
             raise InvalidArgumentError("flush: expected gradients that are held, got none")
         return self._step(jax.tree.structure(window.params), state, params, extra)
@@ -185,7 +185,7 @@ class MultiSteps:
         return AccumulatorGroup(members, name="multi_steps", target="local", on_nonfinite=self._on_nonfinite)
 
     def _form_of(self, window: Window, layout: list[Leaf], structure: Any) -> Form:
-        """Return the form of gradients: that of those before, or a new one that is known when one has been held."""
+        """Return the window's form, or a new one that the window adopts with its first valid gradient."""
         if window.form is not None:
             check_layout(window.form.layout, layout)
             return window.form
@@ -193,7 +193,7 @@ class MultiSteps:
         return Form(layout, owners, self._make_group(layout))
 
     def _hold(self, window: Window, form: Form, gradients: list[Any]) -> tuple[bool, bool]:
-        """Hold a gradient. Return whether it counts, and whether merged ones are due."""
+        """Hold a gradient. Return whether it was accepted, and whether a step is due."""
         accepted = window.hold(form, gradients)
         assert window.form is not None
         return accepted, window.num_held >= self._steps or window.form.group.num_undelivered > 0
@@ -201,7 +201,7 @@ class MultiSteps:
     def _exchange(self, window: Window, form: Form, gradients: list[Any]) -> tuple[Any, Any, Any, list[Any]]:
         """Hold a gradient of a traced function.
 
-        Return whether it counts, how many are held, whether merged ones are due, and these.
+        Return whether it was accepted, the number held, whether a step is due, and the merged gradients.
         """
         size = self._size
         if size is None and any(leaf.sparse for leaf in form.layout):
@@ -218,7 +218,7 @@ class MultiSteps:
         return accepted, held, due, merged
 
     def _take(self, window: Window, use: Callable[[list[Any]], T], size: int | None = None) -> T:
-        """Take the merged gradients, and return what is made of them.
+        """Take the merged gradients and return `use(merged)`. If that raises, they stay held.
 
         They are `(ids, rows)` of embeddings, padded to a size if there is one; else arrays.
         """
@@ -232,7 +232,7 @@ class MultiSteps:
         return take_as(group, 1, 0.0, False, build)
 
     def _step(self, structure: Any, state: MultiStepsState, params: Any, extra: Any) -> tuple[Any, MultiStepsState]:
-        """Let the transformation inside step with what is held. If it fails, that is held still."""
+        """Step the inner transformation with the held gradients. If it raises, they stay held."""
         form = state.window.form
         assert form is not None
 
@@ -245,7 +245,7 @@ class MultiSteps:
     def _advance(
         self, due: Any, merged: list[Any], form: Form, structure: Any, state: MultiStepsState, params: Any, extra: Any
     ) -> tuple[Any, MultiStepsState]:
-        """Let the transformation inside step with the merged gradients, if there are any."""
+        """Step the inner transformation with the merged gradients if a step is due; else return zero updates."""
 
         def step(merged: list[Any], inner_state: Any) -> tuple[list[Any], Any]:
             return step_rows(self._inner, form, merged, structure, inner_state, params, extra)

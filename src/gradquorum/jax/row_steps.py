@@ -1,4 +1,4 @@
-"""Lets a transformation of optax's step on some rows of a table, with the same rows of its own state."""
+"""Row-wise optimizer steps: an optax transformation sees only the touched rows of a table and of its state."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from gradquorum.jax.gradients import id_dtype
 
 
 class Leaf(NamedTuple):
-    """What the gradient of one parameter looks like."""
+    """Description of one parameter's gradient."""
 
     name: str
     shape: tuple[int, ...]
@@ -84,7 +84,7 @@ def step_rows(
         extra: further arguments of the transformation.
 
     Returns:
-        What is to be added to those rows and arrays, and the whole new state.
+        The updates of those rows and arrays, and the whole new state.
     """
     ids = [each[0] if leaf.sparse else None for leaf, each in zip(form.layout, merged, strict=True)]
     values = [each[1] if leaf.sparse else each for leaf, each in zip(form.layout, merged, strict=True)]
@@ -110,7 +110,7 @@ def step_rows(
 
 
 def _rows(table: Any, ids: Any) -> Any:
-    """Return the rows of some ids, those of padding as 0; without ids the table itself."""
+    """Gather rows by id, with zeros for padding. Without ids, return the whole table."""
     return table if ids is None else jnp.asarray(table).at[ids].get(mode="fill", fill_value=0)
 
 

@@ -1,4 +1,4 @@
-"""Whether JAX traces a function now."""
+"""Detection of JAX tracing."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ import jax.numpy as jnp
 from jax.extend.core import get_opaque_trace_state
 
 _outside: Any = None
-"""JAX's state when it traces nothing, once it has been seen."""
+"""JAX's trace state outside of traced functions, cached when first seen."""
 
 
 def is_tracing(tree: Any = None) -> bool:
-    """Tell whether JAX traces a function now: there is a tracer in the tree, or what `jax.numpy` makes is one."""
+    """Tell whether JAX is tracing: the tree holds a tracer, or a new `jax.numpy` array is one."""
     global _outside
     if any(isinstance(leaf, jax.core.Tracer) for leaf in jax.tree.leaves(tree)):
         return True
     state = get_opaque_trace_state()
     if state == _outside:
         return False
-    with jax.transfer_guard("allow"):  # it is no array of the user's that they may have forgotten
-        tracing = isinstance(jnp.zeros(()), jax.core.Tracer)  # an array costs too much to be made each time
+    with jax.transfer_guard("allow"):  # the user's guard is not meant for this probe
+        tracing = isinstance(jnp.zeros(()), jax.core.Tracer)  # too slow for every call, hence the cache
     if not tracing:
         _outside = state
     return tracing

@@ -1,4 +1,4 @@
-"""Where gradients are held between two steps, and what they look like there."""
+"""The window of `MultiSteps`: the gradients held between two optimizer steps."""
 
 from __future__ import annotations
 
@@ -16,27 +16,27 @@ from gradquorum.jax.row_steps import Leaf
 
 
 class Form(NamedTuple):
-    """What gradients look like, and where such gradients are held."""
+    """The layout of a window's gradients, and the group that accumulates them."""
 
     layout: list[Leaf]
     owners: dict[int, int]
-    """For each leaf of the inner state that has a row for each row of an embedding, which of the gradients."""
+    """Maps each per-row leaf of the inner state to the index of its embedding's gradient."""
     group: AccumulatorGroup
 
 
 @jax.tree_util.register_static
 class Window:
-    """The gradients between two steps. Part of the state's structure, as no array can be."""
+    """The gradients between two steps. A static node of the state's tree, as they live outside of JAX."""
 
     def __init__(self, params: Any) -> None:
         self.params = jax.tree.map(lambda param: jax.ShapeDtypeStruct(jnp.shape(param), jnp.result_type(param)), params)
         """The parameters' shapes and dtypes."""
         self.form: Form | None = None
-        """That of the first gradient that was not refused, which all others must have."""
+        """The form of the first valid gradient, which all later ones must have."""
 
     @property
     def num_held(self) -> int:
-        """The gradients that are held."""
+        """The number of gradients held."""
         return 0 if self.form is None else self.form.group.num_accumulated()
 
     def hold(self, form: Form, gradients: list[Any]) -> bool:
@@ -59,12 +59,12 @@ def check_layout(expected: list[Leaf], got: list[Leaf]) -> None:
 
 
 def is_sparse(leaf: Any) -> bool:
-    """Tell whether a gradient is one of an embedding."""
+    """Tell whether a gradient is sparse."""
     return isinstance(leaf, BCOO)
 
 
 def leaf_of(path: Any, leaf: Any) -> Leaf:
-    """Return what a gradient at a path of the tree looks like."""
+    """Describe the gradient at a path of the tree."""
     return Leaf(jax.tree_util.keystr(path), tuple(leaf.shape), np.dtype(leaf.dtype), is_sparse(leaf))
 
 

@@ -1,4 +1,4 @@
-"""The public classes: TensorFlow's constructors and methods, on the backend that fits where they are called."""
+"""The public classes: TensorFlow's interface, on a backend for eager mode or for graphs."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class ConditionalAccumulatorBase:
 
     @property
     def _operations(self) -> AbstractBackend:
-        """What runs the operations. If it belongs to a graph, it can do so only there."""
+        """The backend. One that was made in a graph cannot be used outside of graphs."""
         if not isinstance(self._backend, EagerBackend) and not _in_graph():
             with tensorflow_errors():
                 raise InvalidArgumentError(
@@ -59,7 +59,7 @@ class ConditionalAccumulatorBase:
         return self._backend
 
     def _open(self, ours: type[Any], in_graph: type[Any], arguments: tuple[Any, ...], target: Any) -> None:
-        """Do what the constructors share; `arguments` are the five that TensorFlow has, for both classes."""
+        """Construct either class. `arguments` are the five of TensorFlow's constructors."""
         dtype, given, shared_name, name, reduction_type = arguments
         shape = _as_shape(given)
         arguments = dtype, shape, shared_name or None, name, reduction_type
@@ -68,7 +68,7 @@ class ConditionalAccumulatorBase:
         op = getattr(self._backend.reference, "op", None)
         if op is not None:
             name = op.name
-        elif isinstance(self._backend, OperationsBackend):  # in a graph, but not of it
+        elif isinstance(self._backend, OperationsBackend):  # in a graph, with the round on a server
             name = tf.compat.v1.get_default_graph().unique_name(name)
         self._name = name.rsplit("/", 1)[-1]
 
@@ -233,7 +233,7 @@ class ConditionalAccumulator(ConditionalAccumulatorBase):
             ValueError: the static shape is wrong. Nothing has changed.
             tf.errors.InvalidArgumentError: the shape is wrong. Nothing has changed.
         """
-        if self._shape.rank or tf.is_tensor(grad):  # whose dtype would otherwise be converted, and could overflow
+        if self._shape.rank or tf.is_tensor(grad):  # else a tensor of another dtype is cast, and could overflow
             tf.convert_to_tensor(grad, self._dtype).shape.assert_is_compatible_with(self._shape)
         return self._operations.apply((grad,), local_step, name)
 
@@ -264,7 +264,7 @@ def _in_graph() -> bool:
 
 
 def _open_backend(ours: type[Any], in_graph: type[Any], arguments: tuple[Any, ...], target: Any) -> AbstractBackend:
-    """Return what runs the operations where the accumulator is made."""
+    """Choose the backend by where the accumulator is made, and open it."""
     shared_name = arguments[2]
     if tf.inside_function() and shared_name is None:
         raise ValueError(

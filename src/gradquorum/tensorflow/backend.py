@@ -1,4 +1,4 @@
-"""What stands behind a facade: one way to run its operations, and the conversions that all ways share."""
+"""The interface of backends, and the conversions of tensors and errors that they share."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ _CLASSES = (
 
 
 class AbstractBackend(ABC):
-    """One way to run the operations of one accumulator. Results are tensors or, in graphs, operations.
+    """Runs the operations of one accumulator. Results are tensors or, in graphs, operations.
 
     Threads: as the accumulator behind it.
     """
 
     reference: Any
-    """What `accumulator_ref` returns."""
+    """The value of `accumulator_ref`."""
 
     @abstractmethod
     def apply(self, gradient: Sequence[Any], local_step: Any, name: str | None) -> Any:
@@ -51,7 +51,7 @@ class AbstractBackend(ABC):
 
 @contextlib.contextmanager
 def tensorflow_errors() -> Iterator[None]:
-    """Let this library's errors leave the block as TensorFlow's, with the same words."""
+    """Re-raise this library's errors as TensorFlow's, with the same message."""
     try:
         yield
     except errors.GradQuorumError as error:
@@ -62,14 +62,14 @@ def tensorflow_errors() -> Iterator[None]:
 
 
 def plain(value: Any) -> Any:
-    """Return a tensor's or a variable's memory, also of Keras, as an array without a copy; all else as it is."""
+    """Return a tensor or variable, also of Keras, as an array without a copy; anything else unchanged."""
     if tf.is_tensor(value) and hasattr(value, "__array__"):
         return np.asarray(value)
     return value
 
 
 def as_tensor(array: Any) -> Any:
-    """Return an array of which nobody else knows as a tensor, of the same memory where TensorFlow can."""
+    """Convert an array that has no other owner to a tensor, without a copy where TensorFlow allows."""
     if array.size and not is_bfloat16(array.dtype) and array.ctypes.data % 64 == 0:
         to_tensor: Callable[[Any], Any] = tf.experimental.dlpack.from_dlpack
         return to_tensor(array.__dlpack__())
@@ -77,7 +77,7 @@ def as_tensor(array: Any) -> Any:
 
 
 def set_static_shapes(result: Sequence[Any], declared: Any) -> None:
-    """Tell a graph what a sparse take returns, which optimizers read: the declared shape, though rows may be deeper."""
+    """Set the static shapes of a sparse take, which optimizers read. Actual rows may have more dims."""
     indices, values, shape = result
     indices.set_shape([None])
     shape.set_shape([None])
@@ -86,7 +86,7 @@ def set_static_shapes(result: Sequence[Any], declared: Any) -> None:
 
 
 class GradientTensors(NamedTuple):
-    """A sparse gradient on its way into a graph."""
+    """A sparse gradient as input tensors of an operation."""
 
     indices: Any
     values: Any

@@ -1,4 +1,4 @@
-"""Operations between the Python function that returns a round and whatever uses it."""
+"""Delivery of a round in a graph: the operations that follow the Python function of a take."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ import tensorflow as tf
 from gradquorum.tensorflow.run_finalizers import mark
 
 _CANCELLED = "TakeGrad operation was cancelled"
-"""The name of a queue, which is what TensorFlow says when it was closed."""
+"""Used as a queue's name, so that TensorFlow's error about the closed queue has this text."""
 
 
 def check_running() -> Any:
     """Return an operation that fails where its run has ended, which Python operations do not notice.
 
-    Operations of a queue look for that in the thread that they are in. What is put in is taken out, unless the run
-    ends in between.
+    Queue operations check for cancellation in their own thread. The element enqueued here is dequeued again, unless
+    the run ends in between.
     """
     queue = _queue("gradquorum/running")
     with tf.control_dependencies([_put(queue)]):
@@ -25,7 +25,7 @@ def check_running() -> Any:
 
 
 def cancel_if(is_cancelled: Any) -> Any:
-    """Return an operation that fails with a CancelledError if so: of a Python function it would be an UnknownError."""
+    """Return an operation that raises CancelledError if `is_cancelled`. Python could only raise UnknownError."""
 
     def cancel() -> Any:
         queue = _queue(_CANCELLED)
@@ -36,11 +36,11 @@ def cancel_if(is_cancelled: Any) -> Any:
 
 
 def deliver(token: Any, result: Sequence[Any], name: str, check: Callable[[], Any] = check_running) -> list[Any]:
-    """Return the results of a take, which is delivered from here on: nothing waits for Python any more.
+    """Mark a take as delivered and return its results. No later operation waits for Python.
 
     Args:
-        token: the lifeline of the take, which is marked if the run still goes on.
-        result: of a Python function.
+        token: the run token of the take, which is marked if the run is still alive.
+        result: the outputs of the take's Python function.
         name: of the operation.
         check: builds the operation that fails where the run has ended.
     """

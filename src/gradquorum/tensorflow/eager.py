@@ -1,4 +1,4 @@
-"""Eager calls, and the same calls as stateful operations of a `tf.function`, on one accumulator of this library."""
+"""The backend of accumulators made in eager mode, for eager calls and `tf.function`."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class EagerBackend(AbstractBackend):
         return result
 
     def _as_tensors(self, merged: Merged) -> list[Any]:
-        """Build what a take returns. The round is not delivered yet: an error raised here leaves it as it is."""
+        """Convert a merged round to tensors."""
         return [as_tensor(array) for array in as_list(build_result(self._acc, merged))]
 
     def num_accumulated(self, name: str) -> Any:

@@ -1,4 +1,4 @@
-"""Takes of a `tf.function`."""
+"""Waiting for a take inside a `tf.function`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from gradquorum.tensorflow.pending_takes import PendingTakes
 _numbers = itertools.count()
 _names = itertools.count()
 _free_names: list[int] = []
-"""Names of queues that are no more. TensorFlow keeps some 35 kB for each name that it has ever heard."""
+"""Names of destroyed queues, for reuse: TensorFlow keeps about 35 kB for each name that it has ever seen."""
 
 
 class FunctionWait(AbstractWait):
@@ -27,14 +27,14 @@ class FunctionWait(AbstractWait):
     A Python operation that waited would hold one of the few threads that run all operations: 8 waiting takes kept an
     apply waiting until they ended. Waiting for a queue holds none.
 
-    In the end the queue holds the lifeline: it is cut in a thread of ours, as the result must not wait for Python then.
+    The queue finally holds the run token, so that our thread releases it: the result must not wait for Python then.
     """
 
     def __init__(self) -> None:
         self._queues: dict[int, tuple[Any, int]] = {}
         """The queue of each take, and its name."""
         self._dead: list[tuple[Any, int | None]] = []
-        """Queues to be destroyed, and the names that are free then. Both are changed by single calls of theirs."""
+        """Queues to destroy, with the names that this frees. No lock: all changes here are atomic calls."""
 
     def build(self, takes: PendingTakes, num_required: Any, empty: list[Any], name: str) -> list[Any]:
         begin, read = functools.partial(self._begin, takes), functools.partial(self._read, takes, empty)
@@ -54,7 +54,7 @@ class FunctionWait(AbstractWait):
     def delivered(self, number: int) -> None:
         found = self._queues.pop(number, None)
         if found is not None:
-            self._dead.append(found)  # all that used the queue has been done
+            self._dead.append(found)  # every operation on the queue has finished
         self._destroy_dead()
 
     def gone(self, number: int) -> None:
@@ -63,7 +63,7 @@ class FunctionWait(AbstractWait):
             queue, _ = found  # something may still wake the take by that name
             self._dead.append((queue, None))
 
-    # What operations call
+    # Called by operations
 
     def _begin(self, takes: PendingTakes, num_required: Any) -> tuple[int, Any, Any]:
         self._destroy_dead()

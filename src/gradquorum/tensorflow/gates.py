@@ -1,4 +1,4 @@
-"""What is known of the gates of `tickets.py`: the gradients before and behind them, and the takes."""
+"""Python's view of a gate (see `tickets.py`): its gradients, its takes and their rounds."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _serials = itertools.count()
 
 
 class HeldGradient:
-    """One gradient whose fate is not known yet."""
+    """A gradient that has been neither taken nor known to be dropped."""
 
     __slots__ = ("begun", "block", "gone_after", "has_arrived", "is_quiet", "row_shape", "seems_counted")
 
@@ -22,16 +22,16 @@ class HeldGradient:
         self.block = block
         self.row_shape = row_shape
         self.begun = gate.begun
-        """What its gate's `begun` was when it was last heard of."""
+        """Its gate's `begun` when it was offered, or when it arrived."""
         self.is_quiet = not gate.waiting
         """No take was waiting when it was offered."""
         self.has_arrived = self.seems_counted = False
         self.gone_after: int | None = None
-        """Set when its gate has it no more. Once all takes below this number have ended, no take has it, either."""
+        """Set once it has left its gate. It can be freed when all takes below this number have ended."""
 
 
 class Round:
-    """What one take of a gate has decided."""
+    """The gradients that one take got from a gate."""
 
     def __init__(self, held: list[HeldGradient]) -> None:
         self.serial = next(_serials)
@@ -41,18 +41,18 @@ class Round:
 
 
 class Gate:
-    """What is known of the gate of one session."""
+    """Python's view of the gate of one session."""
 
     def __init__(self) -> None:
         self.held: dict[int, HeldGradient] = {}
         self.begun = 0
         """Above the numbers of all takes that have begun, and at most that of the next one."""
         self.waiting: set[int] = set()
-        """The takes of which the gate may have decided, or not: their tickets are not here yet."""
+        """The takes whose tickets have not arrived yet. The gate may already have served them."""
         self.rounds: dict[int, Round | None] = {}
         """The round of each take that has begun and whose run has not ended."""
         self.undelivered: list[Round] = []
-        """Rounds whose take was cut off, oldest first: each is what a next take will get."""
+        """Rounds whose take was interrupted, oldest first. The next takes get them, one each."""
 
     def keep(self, round_: Round) -> None:
         """Keep a round for the next take."""

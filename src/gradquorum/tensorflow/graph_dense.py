@@ -1,4 +1,4 @@
-"""Dense accumulators in graphs of TensorFlow 1: TensorFlow's own, which is right and is cancelled as it should be."""
+"""The backend of dense accumulators in TensorFlow 1 graphs: TensorFlow's own accumulator, which needs no fix."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from gradquorum.tensorflow.backend import AbstractBackend
 
 
 class GraphDenseBackend(AbstractBackend):
-    """Hands everything to `tf.compat.v1.ConditionalAccumulator`."""
+    """Delegates to `tf.compat.v1.ConditionalAccumulator`."""
 
     def __init__(self, dtype: Any, shape: Any, shared_name: str | None, name: str, reduction_type: str) -> None:
         self._acc = tf.compat.v1.ConditionalAccumulator(dtype, shape, shared_name, name, reduction_type)

@@ -1,4 +1,4 @@
-"""Sparse accumulators in graphs of TensorFlow 1.
+"""The backend of sparse accumulators in TensorFlow 1 graphs.
 
 A Python function in a session can neither be cancelled nor raise most of TensorFlow's errors, so TensorFlow's own
 accumulator does all that waits or judges: it is the gate of `tickets.py`. Python functions before it keep the values,
@@ -88,7 +88,7 @@ class GraphSparseBackend(AbstractBackend):
         step = as_step_tensor("new_global_step", step)
         return tf.raw_ops.AccumulatorSetGlobalStep(handle=self.reference, new_global_step=step, name=name)
 
-    # What operations call
+    # Called by operations
 
     def _offer(self, gate: Any, indices: Any, values: Any, shape: Any, step: Any, *, has_shape: bool) -> list[Any]:
         offered = self._store.offer(int(gate), indices, values, shape if has_shape else None, step)
@@ -106,7 +106,7 @@ class GraphSparseBackend(AbstractBackend):
 
 
 def _as_number(num_required: Any) -> Any:
-    """Return a number as the gate will see it; 0 where the gate is going to refuse it while the graph is built."""
+    """Convert `num_required` as the gate will; 0 if the gate is going to refuse it while the graph is built."""
     try:
         return tf.convert_to_tensor(num_required, tf.int32)
     except (TypeError, ValueError):

@@ -1,4 +1,4 @@
-"""Operations of functions and of graphs that call an accumulator of this library."""
+"""Stateful operations that call an accumulator of this library, for functions and graphs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from gradquorum.tensorflow.pending_takes import AbstractListener, PendingTakes
 
 
 class AbstractWait(AbstractListener):
-    """How operations wait for a round without holding the threads that other operations need."""
+    """A strategy to wait for a round without blocking the threads that other operations need."""
 
     @abstractmethod
     def build(self, takes: PendingTakes, num_required: Any, empty: list[Any], name: str) -> list[Any]:
@@ -32,7 +32,7 @@ class OperationsBackend(AbstractBackend):
         self._wait = wait
         self._sparse = sparse
         self._kind = "Sparse" if sparse else "Resource"
-        """What the names of TensorFlow's operations begin with."""
+        """The prefix of TensorFlow's names for these operations."""
         self._dtype = dtype
 
     def apply(self, gradient: Sequence[Any], local_step: Any, name: str | None) -> Any:
@@ -60,7 +60,7 @@ class OperationsBackend(AbstractBackend):
         name = name or f"{'' if self._sparse else 'Resource'}AccumulatorSetGlobalStep"
         return tf.numpy_function(self._set_step, [step], [], name=name)
 
-    # What operations call
+    # Called by operations
 
     def _apply_sparse(self, indices: Any, values: Any, shape: Any, step: Any, *, has_shape: bool) -> None:
         self.after_cleanup().apply_grad(indices, values, shape if has_shape else None, local_step=step)
@@ -76,5 +76,5 @@ class OperationsBackend(AbstractBackend):
 
 
 def as_list(result: Any) -> list[Any]:
-    """Return what a take returned, a sparse gradient or one array, as a list."""
+    """Return the result of a take, a sparse gradient or one array, as a list of arrays."""
     return [result] if isinstance(result, np.ndarray) else list(result)

@@ -1,4 +1,4 @@
-"""The takes that operations of TensorFlow have begun on an accumulator of this library."""
+"""Pending takes: those that a TensorFlow operation has queued and whose run has not finished."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ from gradquorum.tensorflow.run_finalizers import run_token
 
 _logger = logging.getLogger("gradquorum")
 _POLL_SECONDS = 0.001
-"""How often a take looks whether a round that was read is on the way: its mark is in memory and wakes nobody."""
+"""Polling interval for the mark on a run token, which is a write to memory and wakes no thread."""
 _RESOLVE_SECONDS = 1.0
-"""How long a call, or the end of the program, waits until it is known what became of the rounds of ended runs."""
+"""Longest wait, in a call or at exit, for the rounds of ended runs to be delivered or rolled back."""
 
 
 class _Undelivered(CancelledError):
-    """Nobody has got a round, which goes back."""
+    """The run ended before it had its round, which is rolled back."""
 
 
 class AbstractListener(ABC):
-    """What is told of the takes of a `PendingTakes`, in any thread and in this order."""
+    """Receives the events of `PendingTakes`, in any thread and in this order."""
 
     @abstractmethod
     def ended(self, number: int) -> None:
@@ -44,11 +44,11 @@ class AbstractListener(ABC):
 
     @abstractmethod
     def gone(self, number: int) -> None:
-        """The run of a take has ended, and so has the take: nobody asks for it any more."""
+        """The take and its run have both ended, so its number will not be used again."""
 
 
 class _Take:
-    """One take of which an operation is to read the round."""
+    """One take, whose round an operation will read."""
 
     future: concurrent.futures.Future[Any]
 
@@ -57,11 +57,11 @@ class _Take:
         """The round has come, or an error. Set before it is announced."""
         self.is_marked = is_marked
         self.run_ended = SignalSafeEvent()
-        """Open once its run has ended."""
+        """Set once its run has ended."""
         self.resolved = SignalSafeEvent()
-        """Open once it is known what became of it, or somebody has waited long enough for that."""
+        """Set once it was delivered or rolled back, or a wait for that has timed out."""
         self.is_done = False
-        """All that there was to announce has been announced."""
+        """The listener has had all calls but `gone`."""
         self._announce = announce
         self._token = weakref.ref(token)
         self._offered: Any = None
@@ -72,16 +72,16 @@ class _Take:
         return self._token() is None and not self.is_marked()
 
     def end(self) -> None:
-        """Announce, once, that a round or, in the future, an error is there."""
+        """Announce, once, that the round has come or that the future holds an error."""
         if not self.has_ended:
             self.has_ended = True
             self._announce()
 
     def offer(self, result: Any) -> None:
-        """Wait until the round is delivered: in the thread of the take.
+        """Offer the round to the operation and wait until it is delivered. Runs in the thread of the take.
 
         Raises:
-            _Unfetched: it will not be.
+            _Undelivered: the run ended first.
         """
         self._offered = result
         self.end()
@@ -90,16 +90,16 @@ class _Take:
                 raise _Undelivered("take_grad: the run of the operation ended before it had the round, which went back")
 
     def read(self) -> Any:
-        """Return the round, which is delivered once its lifeline is marked, or raise what ended the take."""
+        """Return the round, which is delivered once its token is marked, or raise the take's error."""
         return self.future.result() if self._offered is None else self._offered
 
 
 _open: set[_Take] = set()
-"""Those of all accumulators of which it is not known yet what became of them."""
+"""The unresolved takes of all accumulators."""
 
 
 def _wait(takes: Iterable[_Take]) -> None:
-    """Wait a moment until it is known what became of some takes."""
+    """Wait briefly until the takes are delivered or rolled back."""
     until = monotonic() + _RESOLVE_SECONDS
     for take in takes:
         take.resolved.wait(max(until - monotonic(), 0.0))
@@ -113,16 +113,16 @@ def _finish() -> None:
 
 
 class PendingTakes:
-    """The takes of one accumulator, by number. Each is in the accumulator's line as soon as it has begun.
+    """The takes of one accumulator, by number. Each is in the accumulator's queue as soon as it has begun.
 
-    A take is several operations, the first begins it and one reads its round, and their run may end before the last.
-    So a lifeline goes from the first to the last: if it is cut unmarked, the take leaves its line, and a round that has
-    come for it goes back to the accumulator. It can neither be lost nor keep others waiting.
+    A take is several operations: the first queues it and a later one reads its round. Their run may end in between.
+    So a run token goes from the first to the last: if it is released unmarked, the take is withdrawn, and a round that
+    has come for it goes back to the accumulator. It can neither be lost nor keep others waiting.
 
-    That happens in threads of ours: where TensorFlow lets go of a lifeline, Python drops a KeyboardInterrupt. Whoever
-    uses the accumulator next waits for it.
+    That happens in threads of ours: where TensorFlow releases a token, Python drops a KeyboardInterrupt. The next call
+    on the accumulator waits for this cleanup.
 
-    Takes end in any thread at any moment, so there is no lock: each change of a set or dict is one call of its own.
+    Takes end in any thread at any moment, so there is no lock: each change of a set or dict is one atomic call.
     """
 
     def __init__(self, accumulator: Any, listener: AbstractListener) -> None:
@@ -131,13 +131,13 @@ class PendingTakes:
         self._takes: dict[int, _Take] = {}
 
     def after_cleanup(self) -> Any:
-        """Return the accumulator, once no take is in its line, and no round away, whose run has ended."""
+        """Return the accumulator, after the takes of ended runs have been withdrawn and their rounds rolled back."""
         if self._takes:
             _wait([take for take in tuple(self._takes.values()) if take.is_abandoned])
         return self._acc
 
     def begin(self, number: int, num_required: Any) -> NDArray[np.int64]:
-        """Begin the take of a new number, and return its lifeline."""
+        """Queue a take under a new number, and return its run token."""
         accumulator = self.after_cleanup()
         token, is_marked = run_token(functools.partial(self._finalize, number))
         take = _Take(functools.partial(self._listener.ended, number), token, is_marked)
@@ -152,7 +152,7 @@ class PendingTakes:
         return self._takes[number].has_ended
 
     def read(self, number: int) -> Any:
-        """Return the round of a take that has ended. It is delivered when the lifeline is marked, if ever.
+        """Return the round of a take that has ended. It is delivered when the token is marked, if ever.
 
         Raises:
             GradQuorumError: what ended the take.

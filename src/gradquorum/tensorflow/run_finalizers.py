@@ -1,4 +1,9 @@
-"""How Python learns that a run of TensorFlow has ended, of which TensorFlow itself says nothing to Python functions."""
+"""Finalizers for TensorFlow runs.
+
+TensorFlow does not tell Python functions when their run ends. So one operation returns a *run token*, an array that
+TensorFlow holds until a later operation has used it or the run has ended. Its release triggers a callback. An operation
+can *mark* the token to record that the run got that far.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +22,12 @@ from numpy.typing import NDArray
 from gradquorum.core.system.threads import Daemon
 
 _ALIGNMENT = 64
-"""Of memory that TensorFlow takes over; all else it copies."""
+"""TensorFlow adopts memory with this alignment, and copies any other."""
 _UNMARKED, _MARKED = 1, 2
 
 
 class RunToken(NamedTuple):
-    """What `run_token` returns."""
+    """A run token, and a way to read its mark."""
 
     array: NDArray[np.int64]
     """An array `[1]` for one operation to return and another to take."""
@@ -31,16 +36,16 @@ class RunToken(NamedTuple):
 
 
 class _Finalizer(weakref.ref[Any]):
-    """Knows what to do when the array of a lifeline is gone."""
+    """A weak reference to a token's array, with the callback for its release."""
 
     __slots__ = ("callback",)
     callback: Callable[[], object]
 
 
 class _FinalizerThread:
-    """Cuts lifelines in a thread of its own, one after the other, in the order in which TensorFlow let go of them.
+    """Runs the callbacks of released tokens in a thread of its own, in the order of release.
 
-    It lets go in any thread, in the main one at the end of a session's `run`. If Ctrl-C was pressed meanwhile, the
+    TensorFlow releases tokens in any thread, also the main one when a session's `run` ends. After Ctrl-C, the
     first line of Python there would raise the KeyboardInterrupt, where nobody can catch it. So all that happens there
     is one call of a C function.
     """
@@ -49,10 +54,10 @@ class _FinalizerThread:
         self.reset()
 
     def reset(self) -> None:
-        """Begin afresh, with no thread and no lines."""
+        """Reset to no thread and no finalizers."""
         self._gone: SimpleQueue[_Finalizer] = SimpleQueue()
         self._finalizers: dict[int, _Finalizer] = {}
-        """All that are not cut, by their id: a weak reference that is gone itself tells nothing."""
+        """Pending finalizers by id, kept alive: a weak reference that is collected never fires."""
         self._lock = threading.Lock()
         self._is_running = False
         """Guarded by _lock. Set by the thread: a start that fails or is interrupted leaves nothing behind."""
@@ -84,11 +89,11 @@ os.register_at_fork(after_in_child=_finalizer_thread.reset)  # the parent's thre
 
 
 def run_token(callback: Callable[[bool], object]) -> RunToken:
-    """Make an array that tells how far a run of operations has come.
+    """Make a run token: an array that tells how far a run has come.
 
-    When TensorFlow has let go of the array, `callback` is called, with whether it was marked, in a thread of ours.
-    A run that ends before the second operation lets go of it, too. Then TensorFlow does so at once where the array was
-    handed over by DLPack, else when the session's `run` returns or when TensorFlow is called next.
+    When TensorFlow has released the array, `callback(is_marked)` is called in the finalizer thread.
+    A run that ends early releases it, too: at once if the array was handed over by DLPack, else when the session's
+    `run` returns or when TensorFlow is called next.
     """
     memory = np.zeros(_ALIGNMENT + 8, np.uint8)
     start = -memory.ctypes.data % _ALIGNMENT
@@ -103,14 +108,14 @@ def run_token(callback: Callable[[bool], object]) -> RunToken:
 
 
 def wait_for_finalizers() -> None:
-    """Wait until all lifelines are cut of which TensorFlow has let go."""
-    done: SimpleQueue[bool] = SimpleQueue()  # which Ctrl-C leaves as it is, unlike a threading.Event
-    run_token(done.put)  # nobody holds it, and those before it come first
+    """Wait until the callbacks of all released tokens have run."""
+    done: SimpleQueue[bool] = SimpleQueue()  # safe under Ctrl-C, unlike a threading.Event
+    run_token(done.put)  # released at once, and queued behind all earlier ones
     done.get()
 
 
 def mark(token: Any) -> Any:
-    """Return an operation that marks a lifeline, in its memory and without Python.
+    """Return an operation that marks a run token in place, without calling Python.
 
     Args:
         token: as it came from a `tf.numpy_function`, whose device has the memory.

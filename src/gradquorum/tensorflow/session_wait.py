@@ -1,4 +1,4 @@
-"""Takes of sessions from a round that is not in their graph: it lives on a server."""
+"""Waiting for a take in a TensorFlow 1 session, when the round lives on a server."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from gradquorum.tensorflow.operations import AbstractWait, as_list
 from gradquorum.tensorflow.pending_takes import PendingTakes
 
 POLL_SECONDS = 0.1
-"""How long a look keeps the thread that it holds, and its session from ending."""
+"""Longest time for which one poll blocks a thread of the session, and delays its closing."""
 
 _numbers = itertools.count()
 _changed = threading.Condition()
 _ended: set[int] = set()
-"""The takes, of whatever accumulator, of which there is something to fetch. Guarded by ``_changed``."""
+"""The takes, of all accumulators, that have a result to fetch. Guarded by ``_changed``."""
 
 
 class SessionWait(AbstractWait):
-    """Looks, again and again, whether a round has come for a take that is in the line of its accumulator.
+    """Polls for the round of a take that is queued in its accumulator.
 
     A Python operation can neither be cancelled nor wait without holding one of the session's threads, which applies
-    need. So the takes of a session look in turn: the one that holds the mutex, whose waiting holds no thread and ends
-    with its run. A look ends as soon as a round has come for anybody, whose turn it then may be.
+    need. So the takes of a session poll in turn, under a mutex: waiting for it holds no thread and ends with the run.
+    A poll ends as soon as any take has a result, so that this take can have its turn.
     """
 
     def build(self, takes: PendingTakes, num_required: Any, empty: list[Any], name: str) -> list[Any]:
@@ -66,20 +66,20 @@ class SessionWait(AbstractWait):
             _changed.notify_all()
 
     def delivered(self, number: int) -> None:
-        """Do nothing: the line is cut when the session's run returns, or TensorFlow is called next."""
+        """Do nothing: the token is released when the session's run returns, or TensorFlow is called next."""
 
     def gone(self, number: int) -> None:
         with _changed:
             _ended.discard(number)
 
-    # What operations call
+    # Called by operations
 
     def _begin(self, takes: PendingTakes, num_required: Any) -> tuple[Any, Any]:
         number = next(_numbers)
         return np.int64(number), takes.begin(number, num_required)
 
     def _poll(self, takes: PendingTakes, number: Any) -> Any:
-        """Wait a moment for the round of this take, but not if there is one of another."""
+        """Wait briefly until any take has a result, and return whether this one has."""
         with _changed:
             _changed.wait_for(lambda: _ended, POLL_SECONDS)
         return np.bool_(takes.has_ended(int(number)))
@@ -87,7 +87,7 @@ class SessionWait(AbstractWait):
     def _read(self, takes: PendingTakes, empty: list[Any], has_ended: Any, number: Any) -> list[Any]:
         if not has_ended:
             return [False, False, *empty]
-        self.gone(int(number))  # others need not look for its sake while its run goes on
+        self.gone(int(number))  # so that it no longer cuts the polls of other takes short
         try:
             return [True, False, *as_list(takes.read(int(number)))]
         except CancelledError:

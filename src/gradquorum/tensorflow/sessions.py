@@ -1,4 +1,4 @@
-"""What Python learns of the sessions of TensorFlow 1: which of them runs an operation, and that it is gone."""
+"""Tracking of TensorFlow 1 sessions: which one runs an operation, and when it is deleted."""
 
 from __future__ import annotations
 
@@ -20,23 +20,23 @@ _numbers = itertools.count(1)
 
 
 class AbstractSessionObserver(ABC):
-    """What is told when a session is gone."""
+    """Is notified when a session is deleted."""
 
     @abstractmethod
     def session_gone(self, number: int) -> None:
-        """Forget a session: it was deleted, and with it all that is TensorFlow's. Called in a thread of ours."""
+        """Forget a deleted session, whose TensorFlow resources are gone. Called in the finalizer thread."""
 
 
 _observers: weakref.WeakSet[AbstractSessionObserver] = weakref.WeakSet()
 
 
 def observe_sessions(observer: AbstractSessionObserver) -> None:
-    """Tell an observer of all sessions that go from now on, as long as somebody else holds it."""
+    """Register an observer of deleted sessions. It is held weakly."""
     _observers.add(observer)
 
 
 def session_number(gate: Any) -> Any:
-    """Return a tensor of the default graph that is another number in each session, and on each device of a gate.
+    """Return a tensor of the default graph whose value identifies the session and the gate's device.
 
     On another device, a shared name means another gate, and only a session that runs knows which device it is.
     """
@@ -57,9 +57,9 @@ def _once_in_graph(what: str, build: Callable[[], Any]) -> Any:
 
 
 def _build_number(gate: Any) -> Any:
-    """Build what looks the number up where the gate is and, if there is none yet, gives it one under a mutex.
+    """Build operations that look up the session's number on the gate's device, or assign one under a mutex.
 
-    A lifeline is staged in the session: it is cut when the session is deleted.
+    A run token is staged in the session: it is released when the session is deleted.
     """
     with tf.compat.v1.get_default_graph().colocate_with(gate, ignore_existing=True):
         key = tf.constant(0, tf.int64)

@@ -1,8 +1,8 @@
-"""The values of gradients that were offered in graphs, until a gate says which of them were accepted.
+"""The store of gradients offered in graphs, held until a gate says which of them were accepted.
 
 A *gate* is a small accumulator of TensorFlow, one in each session. It judges, counts, waits and is cancelled. A
 gradient passes it as one *ticket*, a row id that no other gradient has, and what a take of the gate returns are the
-tickets of exactly those gradients that are in the round. The blocks behind them lie here.
+tickets of exactly those gradients that are in the round. Their values are stored here, as blocks.
 """
 
 from __future__ import annotations
@@ -29,34 +29,34 @@ _tickets = itertools.count()
 _take_numbers = itertools.count()
 _stores: weakref.WeakKeyDictionary[Any, weakref.WeakValueDictionary[tuple[str, str], TicketStore]]
 _stores = weakref.WeakKeyDictionary()
-"""Those with a shared name, by graph, container and name."""
+"""The stores with a shared name, by graph, container and name."""
 _stores_lock = threading.Lock()
 
 
 class Offered(NamedTuple):
-    """What `TicketStore.offer` returns."""
+    """The result of `TicketStore.offer`."""
 
     ticket: int
     row: NDArray[np.float16]
     token: NDArray[np.int64]
-    """Its lifeline until it arrives."""
+    """Its run token, held until it arrives."""
 
 
 class StartedTake(NamedTuple):
-    """What `TicketStore.begin_take` returns."""
+    """The result of `TicketStore.begin_take`."""
 
     number: int
     has_round: bool
-    """It gets one that was taken before and not delivered. Else it is to wait at its gate."""
+    """Whether it gets an undelivered round. Otherwise it must wait at its gate."""
     token: NDArray[np.int64]
-    """Its lifeline, to be marked when its round is on the way to the caller: from then on it is delivered."""
+    """Its run token. Marking it delivers the round."""
 
 
 class TicketStore(AbstractSessionObserver):
     """Holds blocks by ticket, for the gates of one accumulator, by the number of their session.
 
-    Runs of a session may end between any two operations. Lifelines tell, in a thread of their own: whatever depends on
-    what has ended catches up with them first, without the lock.
+    Runs of a session may end between any two operations. Run finalizers report that in their own thread, so a method
+    that depends on which runs have ended waits for them first, without the lock.
 
     Guarded by ``_lock``: ``_gates`` and all that is in them.
     """
@@ -71,14 +71,14 @@ class TicketStore(AbstractSessionObserver):
 
     @property
     def num_held(self) -> int:
-        """The gradients whose fate is not known yet."""
+        """The number of gradients that have been neither taken nor known to be dropped."""
         wait_for_finalizers()
         with self._lock:
             return sum(len(gate.held) for gate in self._gates.values())
 
     @property
     def num_waiting(self) -> int:
-        """The takes that have begun and of which no decision is known."""
+        """The number of takes that have begun and whose tickets have not arrived."""
         wait_for_finalizers()
         with self._lock:
             return sum(len(gate.waiting) for gate in self._gates.values())
@@ -86,12 +86,12 @@ class TicketStore(AbstractSessionObserver):
     # Applies
 
     def offer(self, gate: int, indices: Any, values: Any, shape: Any, local_step: Any) -> Offered:
-        """Check a gradient, put it in order and keep it; return its ticket and the row that its gate is to see.
+        """Validate, coalesce and store a gradient; return its ticket and the row to pass to its gate.
 
         That row is empty but for its shape, by which the gate compares the rows of a round.
 
         Raises:
-            InvalidArgumentError: a check of SEMANTICS section 2 fails that needs no knowledge of the round.
+            InvalidArgumentError: a check of docs/guarantees.md, "Apply", fails that does not depend on the round.
             MemoryError: there is no room.
         """
         gradient, _ = check_sparse(self.spec, "", indices, values, shape, local_step)
@@ -115,7 +115,7 @@ class TicketStore(AbstractSessionObserver):
         """Note that the gate has let a ticket pass: it has counted it, or dropped it as stale.
 
         Args:
-            gate: at which that was.
+            gate: number of the session.
             ticket: of the gradient.
             seems_counted: whether the gate's count was higher afterwards. Other gradients may have raised it, and
                 takes lowered it: only if there was none meanwhile is it certain that this gradient was dropped.
@@ -133,7 +133,7 @@ class TicketStore(AbstractSessionObserver):
     def _finalize_apply(self, gate: int, ticket: int, _is_marked: bool) -> None:
         state = self._gates.get(gate)
         held = state and state.held.get(ticket)
-        if state and held and not held.has_arrived:  # refused by the gate, or cut off behind it
+        if state and held and not held.has_arrived:  # refused by the gate, or interrupted after it
             held.has_arrived, held.begun = True, state.begun
 
     # Takes
@@ -197,7 +197,7 @@ class TicketStore(AbstractSessionObserver):
         rows = self.spec.shape[0] if self.spec.shape else None
         return [indices, values, np.array((-1 if rows is None else rows, *values.shape[1:]), np.int64)]
 
-    # Ends
+    # Cleanup and helpers
 
     def session_gone(self, number: int) -> None:
         with self._lock:
@@ -217,13 +217,13 @@ class TicketStore(AbstractSessionObserver):
         return run_token(on_release).array
 
     def _row_shape_of_round(self, gate: int) -> tuple[int, ...] | None:
-        """Return what rows must be like in the open round, as far as can be known before the gate has spoken."""
+        """Return the row shape of the open round, as far as it is known without asking the gate."""
         with self._lock:
             shapes = [held.row_shape for held in self._gates[gate].held.values() if held.seems_counted]
         return next((shape for shape in reversed(shapes) if shape is not None), None)
 
     def _row_shape_of_empty(self, expected: tuple[int, ...] | None) -> tuple[int, ...]:
-        """Return the row shape as which an empty gradient of any row shape passes the gate."""
+        """Return the row shape to show the gate for an empty gradient that has none of its own."""
         if expected is not None:
             return expected
         known = tuple(size for size in self.spec.shape[1:] if size is not None)
@@ -236,7 +236,7 @@ class TicketStore(AbstractSessionObserver):
 
 
 def open_store(spec: SparseSpec, graph: Any, container: str, shared_name: str | None) -> TicketStore:
-    """Return a store of one's own, or the one of that shared name in that container of that graph.
+    """Return a new store or, with a shared name, the store of that name in the graph and container.
 
     A session has one graph, so accumulators of two graphs never share a gate.
 

@@ -1,4 +1,4 @@
-"""The arguments of a `MicroBatchAccumulator`, checked."""
+"""Validation of the arguments of `MicroBatchAccumulator`."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ import torch
 from gradquorum.core.errors import InvalidArgumentError
 
 Form = tuple[tuple[int, ...], Any]
-"""Shape and dtype."""
+"""Shape and dtype of a parameter's gradients."""
 
 
 def gradient_dtype(parameter: Any) -> Any:
-    """Return the dtype that the `.grad` of a parameter has: its own, unless it says another one."""
+    """Return the dtype of a parameter's `.grad`: its `grad_dtype` if it has one, else its own."""
     return getattr(parameter, "grad_dtype", None) or parameter.dtype
 
 
 def form_of(parameter: Any) -> Form:
-    """Return what gradients of the parameter look like."""
+    """Return the shape and dtype of a parameter's gradients."""
     return tuple(parameter.shape), gradient_dtype(parameter)
 
 
 def check_forms(parameters: list[Any], forms: list[Form]) -> None:
-    """Check that gradients of the parameters still look as they did."""
+    """Check that no parameter has changed its shape or dtype."""
     for i, (parameter, form) in enumerate(zip(parameters, forms, strict=True)):
         got = form_of(parameter)
         if got != form:
@@ -37,7 +37,7 @@ def check_forms(parameters: list[Any], forms: list[Form]) -> None:
 
 
 def check_parameters(params: Any) -> list[Any]:
-    """Return the parameters as a list, each of which can have a gradient."""
+    """Return the parameters as a list, after checking that each can have a gradient."""
     if isinstance(params, (torch.Tensor, Mapping)) or not isinstance(params, Iterable):
         raise InvalidArgumentError(f"params: expected an iterable of parameters, got {type(params).__name__}")
     parameters = list(params)

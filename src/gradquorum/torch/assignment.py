@@ -1,4 +1,4 @@
-"""Puts combined gradients into the `.grad` of parameters."""
+"""Assignment of merged gradients to the `.grad` of parameters."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def assign_grads(parameters: Any, gradients: Any) -> None:
 
 @contextlib.contextmanager
 def _translate_errors(name: str) -> Iterator[None]:
-    """Say in the library's words what PyTorch refuses: a byte order, steps backwards, strings, a layout."""
+    """Turn PyTorch's refusal of a gradient (byte order, negative strides, dtype, layout) into our error."""
     try:
         yield
     except (GradQuorumError, torch.OutOfMemoryError):
@@ -88,7 +88,7 @@ def _translate_errors(name: str) -> Iterator[None]:
 
 
 def grad_for(name: str, parameter: Any, gradient: Any) -> Any:
-    """Return a gradient as a tensor that can be the parameter's `.grad`, or None if it has nothing."""
+    """Convert a gradient to a tensor that can be the parameter's `.grad`; None if there is no gradient."""
     if not isinstance(parameter, torch.Tensor):
         raise InvalidArgumentError(f"{name}: expected a parameter, got {type(parameter).__name__}")
     if gradient is None or (isinstance(parameter, torch.nn.Parameter) and not parameter.requires_grad):
@@ -98,7 +98,7 @@ def grad_for(name: str, parameter: Any, gradient: Any) -> Any:
         return without_rows(parameter, gradient_dtype(parameter))
     is_unsized = isinstance(gradient, np.ndarray) and 0 in (gradient.ndim, gradient.size)
     if is_unsized and gradient.shape != size and not gradient.any():
-        return None  # all left it out, and nobody has declared its shape
+        return None  # every gradient left this member out, and its shape was not declared
     if isinstance(gradient, SparseGradient):
         gradient = gradient.as_indexed_slices()
     if isinstance(gradient, IndexedSlices):
@@ -120,14 +120,14 @@ def grad_for(name: str, parameter: Any, gradient: Any) -> Any:
 
 
 def _has_no_rows(gradient: Any) -> bool:
-    """Tell whether this is a sparse gradient without rows, whose shape may be that of nobody."""
+    """Tell whether this is a sparse gradient without rows. Its row shape may then be arbitrary."""
     if isinstance(gradient, torch.Tensor):
         return bool(gradient.is_sparse) and not gradient._nnz()
     return isinstance(gradient, SparseGradient | IndexedSlices) and not len(gradient.indices)
 
 
 def _check_reduced(name: str, gradient: IndexedSlices, size: tuple[int, ...]) -> None:
-    """Check that slices are what a take returns, for a table of that size."""
+    """Check that slices are coalesced, as a take returns them, and fit a table of that size."""
     indices, values, shape = gradient.indices, gradient.values, gradient.dense_shape
     if not isinstance(indices, np.ndarray) or not isinstance(values, np.ndarray) or indices.dtype != np.int64:
         raise InvalidArgumentError(f"{name}: expected the arrays that a take returns, got others; apply them first")

@@ -1,4 +1,4 @@
-"""Gradients scaled down together to a norm."""
+"""Gradient clipping by global norm."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from gradquorum.core.values.norms import Norm
 
 
 def scale_down(gradients: list[Any], max_norm: float) -> float:
-    """Scale gradients in place so that their 2-norm, of all together, is `max_norm` at most; return what it was.
+    """Scale gradients in place so that their global 2-norm is at most `max_norm`; return the norm before scaling.
 
     If one is not finite, nothing is scaled.
     """
@@ -28,7 +28,7 @@ def _norm_of(values: Any) -> Norm:
     norm = float(torch.linalg.vector_norm(values, dtype=torch.float64))
     if 1e-140 < norm < 1e140:
         return Norm(1.0, norm)
-    largest = float(values.abs().max()) if values.numel() else 0.0  # its square may leave float64
+    largest = float(values.abs().max()) if values.numel() else 0.0  # rescale: squares may overflow or underflow
     if largest == 0 or not math.isfinite(largest):
         return Norm(largest, 1.0)
     return Norm(largest, float(torch.linalg.vector_norm(values.double() / largest)))

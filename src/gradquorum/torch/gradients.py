@@ -1,4 +1,4 @@
-"""Gradients between parameters and accumulators."""
+"""Apply and take for PyTorch, and conversions between arrays and tensors."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ from gradquorum.core.values.receipts import ApplyReceipt
 
 _Tensor, _Parameter = torch.Tensor, torch.nn.Parameter
 _sparse_coo_tensor = torch.sparse_coo_tensor
-"""Looking them up in a module that has a `__getattr__` takes as long as calling a function."""
+"""Cached: a lookup in a module that has a `__getattr__` costs as much as a call."""
 _CPU = torch.device("cpu")
-"""Where arrays are: without it a sparse tensor goes to the user's default device."""
+"""Given explicitly, as a sparse tensor would otherwise go to the user's default device."""
 
 
 def apply_grad(accumulator: Any, parameter_or_grad: Any, **options: Any) -> ApplyReceipt:
@@ -68,10 +68,9 @@ def apply_grad(accumulator: Any, parameter_or_grad: Any, **options: Any) -> Appl
         type(grad) is _Tensor
         and type(member) is SparseSpec
         and grad.shape == member.shape
-        and not grad.requires_grad  # as of a sparse parameter, whose gradient is another tensor
+        and not grad.requires_grad  # else it may be a sparse parameter, whose gradient is another tensor
     ):
-        # What the general way below would find, with fewer calls. The values of a sparse tensor carry no autograd, and
-        # neither a conjugate nor a negative bit.
+        # Fast path. The values of a sparse tensor carry no autograd, and neither a conjugate nor a negative bit.
         try:
             memory = coo_memory(grad._indices(), grad._values(), member.dtype.char)
         except RuntimeError:  # it is not sparse
@@ -98,7 +97,7 @@ def apply_grad(accumulator: Any, parameter_or_grad: Any, **options: Any) -> Appl
 
 
 def _gradient_of(what: str, tensor: Any) -> Any:
-    """Return the gradient that is meant: of a parameter its `.grad`, which may be None, any other tensor itself.
+    """Return a parameter's `.grad`, which may be None; any other tensor is itself the gradient.
 
     Raises:
         InvalidArgumentError: it is no tensor.
@@ -163,7 +162,7 @@ def take_grad(
         (True, torch.Size([10, 2]), tensor([[1, 7]]))
     """
     if type(accumulator) is SparseConditionalAccumulator and device is None:
-        # What the general way below would do, with fewer calls.
+        # Fast path.
         return take_as(accumulator, num_required, timeout, exact, partial(_only_tensor, member_of(accumulator)))
     if not isinstance(accumulator, AbstractAccumulator):
         raise InvalidArgumentError(f"accumulator: expected an accumulator or a group, got {type(accumulator).__name__}")
@@ -183,7 +182,7 @@ def take_grad(
 
 
 def _check_device(device: Any) -> Any:
-    """Return a device that this machine has."""
+    """Return the device, after checking that this machine has it."""
     try:
         checked = torch.empty(0, device=device).device
     except (RuntimeError, AssertionError, TypeError, ValueError, NotImplementedError) as error:
@@ -198,20 +197,20 @@ def _check_device(device: Any) -> Any:
 
 
 def _only_tensor(spec: Any, merged: Merged) -> Any:
-    """Return what a reducer returned for the only member, a sparse one."""
+    """Convert the only member of a merged round, a sparse one, to a tensor."""
     indices, values, _ = member = merged.members[0]
     size = spec.shape
     tensors = coo_tensors(_Tensor, indices, values)
     if tensors is not None and len(size) == values.ndim and None not in size:
         try:
             return _sparse_coo_tensor(*tensors, size, device=_CPU, is_coalesced=True, check_invariants=False)
-        except RuntimeError:  # there can be no so large one
+        except RuntimeError:  # too large for a tensor: the general path explains that
             pass
     return _as_any_tensor("", spec, member, None)
 
 
 def _as_any_tensor(name: str, spec: SparseSpec | DenseSpec, member: Any, device: Any) -> Any:
-    """Return what a reducer returned for a member as a tensor."""
+    """Convert one member of a merged round to a tensor."""
     if isinstance(spec, DenseSpec):
         tensor = as_tensor(member)
     else:
@@ -230,29 +229,29 @@ def _as_any_tensor(name: str, spec: SparseSpec | DenseSpec, member: Any, device:
 
 
 def like_parameter(grad: Any, parameter: Any) -> Any:
-    """Return a gradient where its parameter is and, if dense, with its strides: fused optimizers rely on both."""
+    """Return a gradient on its parameter's device and, if dense, with its strides: fused optimizers need both."""
     if grad.layout is not torch.strided or grad.stride() == parameter.stride():
         return grad.to(parameter.device)
     return torch.empty_like(parameter, dtype=grad.dtype, requires_grad=False).copy_(grad)
 
 
 def without_rows(parameter: Any, dtype: Any) -> Any:
-    """Return the gradient that a table has after a batch without ids."""
+    """Return an empty sparse gradient for a parameter."""
     indices, values = torch.empty((1, 0), dtype=torch.int64), torch.empty((0, *parameter.shape[1:]), dtype=dtype)
     grad = torch.sparse_coo_tensor(indices, values, parameter.shape, is_coalesced=True, check_invariants=False)
     return grad.to(parameter.device)
 
 
 def as_tensor(array: NDArray[Any]) -> Any:
-    """Return an array's memory as a tensor."""
+    """Return a tensor that shares an array's memory."""
     if is_bfloat16(array.dtype):
         return torch.from_numpy(array.view(np.int16)).view(torch.bfloat16)
     return torch.from_numpy(array)
 
 
 def as_sparse_tensor(indices: NDArray[np.int64], values: NDArray[Any], size: tuple[int, ...]) -> Any:
-    """Return the memory of a reduced gradient as a coalesced sparse COO tensor."""
-    # Ids ascend without repeats: what an invariant check would look for is what the library promises.
+    """Return a coalesced sparse COO tensor that shares the memory of a merged gradient."""
+    # No invariant check is needed: the ids of a merged gradient ascend without repeats.
     return torch.sparse_coo_tensor(
         torch.from_numpy(indices[None]),
         as_tensor(values),

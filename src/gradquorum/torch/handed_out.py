@@ -1,4 +1,4 @@
-"""Tells a forgotten `zero_grad` from one that has zeroed in place."""
+"""Detection of a forgotten `zero_grad` between micro-batches."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from torch.utils.hooks import unserializable_hook
 class HandedOut:
     """The merged gradients that have been put into `.grad`, until the next micro-batch.
 
-    A backward pass adds to a `.grad` in place: afterwards nobody can tell what was in it before. So each parameter has
-    a hook meanwhile, which looks right before that.
+    A backward pass adds to a `.grad` in place, which hides whether it had been zeroed. So each parameter has a hook
+    meanwhile, which checks that just before the addition.
     """
 
     def __init__(self) -> None:
         self._gradients: dict[int, weakref.ref[Any]] = {}
         self._zeroed: set[int] = set()
-        """Those that were 0 when a backward pass added to them."""
+        """Indices of the gradients that were zero when a backward pass added to them."""
         self._hooks: list[Any] = []
         weakref.finalize(self, _remove, self._hooks).atexit = False
 
@@ -40,11 +40,11 @@ class HandedOut:
         return reference is not None and reference() is grad and _is_zero(grad)
 
     def is_untouched(self, i: int, grad: Any) -> bool:
-        """Tell the same, and that the last backward pass had none for the parameter, not even 0."""
+        """Tell whether `is_zeroed` holds and the last backward pass did not reach the parameter."""
         return i not in self._zeroed and self.is_zeroed(i, grad)
 
     def clear(self) -> None:
-        """Forget them."""
+        """Forget the gradients and remove the hooks."""
         _remove(self._hooks)
         self._gradients, self._zeroed = {}, set()
 
@@ -61,7 +61,7 @@ def _zero_check(i: int, reference: weakref.ref[Any], zeroed: set[int]) -> Callab
         if grad is not None and _is_zero(grad):
             zeroed.add(i)
 
-    hook: Callable[[Any], None] = unserializable_hook(check)  # a model that is sent to another process leaves it here
+    hook: Callable[[Any], None] = unserializable_hook(check)  # not pickled with the model
     return hook
 
 

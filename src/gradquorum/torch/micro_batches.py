@@ -1,4 +1,4 @@
-"""Merges the gradients of several micro-batches into one before the optimizer steps."""
+"""Gradient accumulation over micro-batches."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from gradquorum.torch.gradients import as_sparse_tensor, as_tensor, like_paramet
 from gradquorum.torch.handed_out import HandedOut
 
 GROWTH = 2.0
-"""What is held is merged when it is so many times as large as its distinct rows: memory counts more here than time."""
+"""Compact when the held rows are this many times the distinct ones: memory matters more than time here."""
 WARN_AFTER_SKIPPED = 10
-"""So many micro-batches skipped in a row are worth a warning: no step of the optimizer comes out of them."""
+"""Warn after this many consecutive skipped micro-batches: the optimizer makes no progress meanwhile."""
 
 _logger = logging.getLogger("gradquorum")
 
@@ -106,7 +106,7 @@ class MicroBatchAccumulator:
         self._forms = [form_of(parameter) for parameter in self._parameters]
         self._steps = check_count("steps", steps)
         self._max_norm = check_max_norm(max_norm)
-        # Which layout a gradient will have is known only when it comes, and may change. What is left out costs nothing.
+        # A gradient's layout is unknown until it arrives, and may change. Unused members cost nothing.
         members: dict[str, SparseSpec | DenseSpec] = {}
         for i, (size, dtype) in enumerate(self._forms):
             members[_dense(i)] = DenseSpec(dtype, None, reduction_type)
@@ -121,11 +121,11 @@ class MicroBatchAccumulator:
         self._layouts: dict[int, str] = {}
         self._num_skipped = self._skipped_in_a_row = 0
         self._taken: GroupGradient | None = None
-        """What has been taken and not yet put into `.grad`."""
+        """The round that has been taken but not yet put into `.grad`."""
         self._scaled: list[Any] | None = None
-        """The same by parameter, once it is scaled down: on the same memory, so that must not happen twice."""
+        """Its gradients by parameter, once clipped. Clipping is in place, so a retry must not repeat it."""
         self._members: set[str] = set()
-        """Those that any of the micro-batches held has a gradient of."""
+        """The members that have a gradient in any held micro-batch."""
         self._handed_out = HandedOut()
         self._total_norm: float | None = None
 
@@ -177,7 +177,7 @@ class MicroBatchAccumulator:
             self._layouts, self._skipped_in_a_row = layouts, 0
             self._members.update(gradients)
             if receipt.num_accumulated == (self._steps + 1) // 2:
-                self._target.make_room()  # the second half has the memory of the first
+                self._target.make_room()  # compact, so that the second half reuses the memory of the first
         else:
             self._count_skipped()
         return self._is_due() and self.flush()
@@ -223,13 +223,13 @@ class MicroBatchAccumulator:
         return True
 
     def _is_due(self) -> bool:
-        """Whether a gradient is full, or one is left whose merge was cut off."""
+        """Tell whether enough micro-batches are held, or an interrupted merge has left a round."""
         return (
             self._taken is not None or self._group.num_accumulated() >= self._steps or self._group.num_undelivered > 0
         )
 
     def _collect(self) -> tuple[dict[str, Any], dict[int, str]]:
-        """Return the gradients by member, and which member each parameter's go to from now on."""
+        """Return the gradients by member, and the member (dense or sparse) that each parameter uses."""
         gradients, layouts = {}, dict(self._layouts)
         for i, parameter in enumerate(self._parameters):
             grad = parameter.grad

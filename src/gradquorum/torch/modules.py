@@ -1,4 +1,4 @@
-"""Groups for the parameters of a module."""
+"""Group specs for the parameters of a module."""
 
 from __future__ import annotations
 

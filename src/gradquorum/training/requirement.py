@@ -1,4 +1,4 @@
-"""How many gradients a round waits for: a fixed number, all that can come, or all but some."""
+"""The quorum rule of `SyncReplicas`: a fixed number, all workers, or all but some."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ R = TypeVar("R")
 
 
 class Requirement(NamedTuple):
-    """The declared rule.
+    """A quorum rule.
 
     Attributes:
         fixed: how many gradients; None to follow the workers that are there.
@@ -27,7 +27,7 @@ class Requirement(NamedTuple):
     num_workers: int
 
     def take(self, group: AbstractAccumulator[R], seconds: float) -> tuple[R, int]:
-        """Take by the rule as it stands now, or wait for at most so many seconds.
+        """Take a round by the rule and the current workers, waiting at most `seconds`; return it with its step.
 
         Raises:
             DeadlineExceededError: not yet. Call again: somebody may have left, or come back, meanwhile.
@@ -40,11 +40,11 @@ class Requirement(NamedTuple):
                 raise self._out_of_reach(error, group) from None
         while True:
             number = self.num_workers
-            while group.num_workers < self.num_workers:  # some have not joined, or have left: which, the round knows
+            while group.num_workers < self.num_workers:  # only the round knows who has left: probe it
                 try:
-                    return take_with_step(group, number, 0.0)  # that is all that can come
+                    return take_with_step(group, number, 0.0)  # succeeds if everything that can come is here
                 except DeadlineExceededError:
-                    break  # so many can come
+                    break  # this quorum is reachable
                 except UnavailableError as error:
                     number = min(number - 1, _at_most(error, group))
                     if number < 1:
@@ -58,7 +58,7 @@ class Requirement(NamedTuple):
 
     def _out_of_reach(self, error: UnavailableError, group: AbstractAccumulator[Any]) -> UnavailableError:
         """Return an error that names the rule and what it needs, not what a single take asked for."""
-        if error.live is None:  # not the workers are missing, but the server
+        if error.live is None:  # the server is gone
             return error
         rule, needed = (
             (self.fixed, self.fixed) if self.fixed is not None else (f"all-{self.spare}" if self.spare else "all", 1)
@@ -73,17 +73,17 @@ class Requirement(NamedTuple):
 
 
 def _at_most(error: UnavailableError, group: AbstractAccumulator[Any]) -> int:
-    """Return a bound on what a round can hold: those who have left can have applied before."""
-    if error.live is None:  # not the workers are missing, but the server
+    """Return an upper bound on the round's size: the live workers plus the gradients already here."""
+    if error.live is None:  # the server is gone
         raise error
     return error.live + group.num_accumulated()
 
 
 def check_requirement(num_required: Any, num_workers: int, max_per_worker: int) -> Requirement:
-    """Return the rule that an argument declares.
+    """Parse `num_required` into a rule.
 
     Raises:
-        InvalidArgumentError: it declares none that these workers could meet.
+        InvalidArgumentError: it is invalid, or these workers could never meet it.
     """
     if isinstance(num_required, str):
         rule = re.fullmatch(r"all(?:-(\d{1,18}))?", num_required)
@@ -113,7 +113,7 @@ def check_requirement(num_required: Any, num_workers: int, max_per_worker: int) 
 
 
 def check_membership(group: AbstractAccumulator[Any], num_workers: int, max_per_worker: int) -> None:
-    """Refuse a group whose round would not know who is still to come, or would count otherwise."""
+    """Check that the group was made with the same `expected_workers` and `max_per_worker`."""
     options = spec_of(group).options
     if (options.expected_workers, options.max_per_worker) != (num_workers, max_per_worker):
         raise InvalidArgumentError(

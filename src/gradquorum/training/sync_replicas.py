@@ -27,7 +27,7 @@ from gradquorum.training.updates import AbstractUpdate, make_update
 from gradquorum.training.worker import ReplicaWorker
 
 _POLL_SECONDS = 0.1
-"""How long a chief waits before it looks again who is there, and whether a worker has failed."""
+"""Interval at which a waiting chief rechecks the live workers and their failures."""
 
 _CHECK_BACKUPS_SECONDS = 1.0
 
@@ -35,7 +35,7 @@ _logger = logging.getLogger("gradquorum")
 
 
 class _Closed(Exception):
-    """The training was closed while the chief was in a call of the group: the end, and no error."""
+    """The training was closed during a call of the chief. It ends `run` normally."""
 
 
 @contextmanager
@@ -135,13 +135,13 @@ class SyncReplicas:
         self._update: AbstractUpdate | None = None if update is None else make_update(group, update, params)
         self._running = threading.Lock()
         self._failures: list[tuple[int, Exception]] = []
-        """Of workers in this process, the first first. Appended to by any thread."""
+        """Failures of workers in this process, oldest first. Appended to by any thread."""
         self._heard: list[int] = []
         """For each worker the last sequence judged before `_heard_step` was published. Guarded by _running."""
         self._heard_step = 0
         self._has_backups = False
         self._backups_checked_at = 0.0
-        """When it was last asked whether there are any, on the monotonic clock. Both are guarded by _running."""
+        """Monotonic time of the last check for backup workers. Guarded by _running, like `_has_backups`."""
         self._taken: tuple[Any, int] | None = None
         """A merged round and its step until `update` is given it: after Ctrl-C the next `run` begins with it.
 
@@ -232,16 +232,16 @@ class SyncReplicas:
                         try:
                             self._wait(timeout)
                         except UnavailableError as error:
-                            if rounds is not None or error.live is None:  # no workers are missing, but the server
+                            if rounds is not None or error.live is None:  # the latter: the server is gone
                                 raise
                             _logger.info("run: ended after %d rounds: %s", made, error)
                             break
                     assert self._taken is not None
                     gradient, step = self._taken
-                    self._taken = None  # from here on it is the update's
+                    self._taken = None  # a round is never given to `update` twice
                     self._update(gradient, step)
                     made += 1
-                    del gradient  # its memory is the next one's
+                    del gradient  # so that the next round can reuse its memory
                     with _until_closed():
                         self._heard, self._heard_step = self._last_sequences(), step + 1
                         self._group.publish(step + 1)
@@ -260,7 +260,7 @@ class SyncReplicas:
             self._running.release()
 
     def _forget_outdated(self) -> None:
-        """Drop the round that an interrupted `run` has left, if the step was set since: it is of other parameters."""
+        """Drop the round kept by an interrupted `run` if the step was set since: it belongs to other parameters."""
         if self._taken is not None and self._taken[1] + 1 != self._group.global_step:
             _logger.warning("run: dropped a round of step %d, taken before the step was set", self._taken[1])
             self._taken = None
@@ -272,7 +272,7 @@ class SyncReplicas:
             self._group.publish(step)
 
     def _wait(self, timeout: float | None) -> None:
-        """Wait for what is required, following who is there, and keep it in `_taken`."""
+        """Wait for the quorum, adapting to the live workers, and keep the round in `_taken`."""
         deadline, wait = Deadline(timeout), LongWait()
         while True:
             self._raise_failure()
@@ -287,11 +287,11 @@ class SyncReplicas:
                 if wait.is_due():
                     _logger.warning("%s", self._deadline_error(error, f"for {wait.seconds:.0f} s now"))
             except UnavailableError:
-                self._raise_failure()  # the reason why somebody left comes before that somebody has
+                self._raise_failure()  # a worker's exception says more than its absence
                 raise
 
     def _check_backups(self) -> None:
-        """Say so when no more workers are left than a round needs. Looks once a second at most."""
+        """Warn when the last backup worker is gone. Checks at most once a second."""
         need, now = self._requirement.fixed, monotonic()
         if need is None or now - self._backups_checked_at < _CHECK_BACKUPS_SECONDS:
             return
@@ -307,7 +307,7 @@ class SyncReplicas:
             )
 
     def _deadline_error(self, error: DeadlineExceededError, how_long: str) -> DeadlineExceededError:
-        """Return an error that says whom the chief waits for."""
+        """Return a timeout error that names the missing workers."""
         with _until_closed():
             now = self._last_sequences()
             before = self._heard if error.step == self._heard_step else now  # the step may have been set
@@ -329,7 +329,7 @@ class SyncReplicas:
         return [self._group.last_sequence(worker) for worker in range(self._num_workers)]
 
     def _raise_failure(self) -> None:
-        """Raise what the first worker failed with, once."""
+        """Raise the oldest failure of a worker, once."""
         if self._failures:
             worker, error = self._failures.pop(0)
             error.add_note(f"raised by worker {worker} of SyncReplicas")

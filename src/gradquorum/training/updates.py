@@ -1,4 +1,4 @@
-"""What a chief does with a merged gradient: a function, a torch optimizer, or an optax transformation.
+"""Parameter updates of `SyncReplicas`: by a function, a torch optimizer or an optax transformation.
 
 Frameworks are recognised without importing them: torch by its class, if it has been loaded, and optax by the two
 functions of a `GradientTransformation`.
@@ -27,10 +27,10 @@ _ONLY = ""
 
 
 class AbstractUpdate(ABC):
-    """One way to change the parameters by a merged gradient."""
+    """Updates the parameters with a merged gradient."""
 
     params: Any = None
-    """The parameters as they are now, where this changes them."""
+    """The current parameters; None for a function, which has its own."""
 
     @abstractmethod
     def __call__(self, gradient: Any, step: int) -> None:
@@ -38,10 +38,10 @@ class AbstractUpdate(ABC):
 
 
 def make_update(group: AbstractAccumulator[Any], update: Any, params: Any) -> AbstractUpdate:
-    """Return what to do with the merged gradients of a group or an accumulator.
+    """Wrap the `update` argument of `SyncReplicas`.
 
     Raises:
-        InvalidArgumentError: `update` is nothing that we know, or `params` do not fit.
+        InvalidArgumentError: `update` is of no supported kind, or `params` do not fit.
     """
     torch = sys.modules.get("torch")
     if torch is not None and isinstance(update, torch.optim.Optimizer):
@@ -74,7 +74,7 @@ class _FunctionUpdate(AbstractUpdate):
 
 def _wants_step(function: Callable[..., object]) -> bool:
     """Tell whether a function's second argument is the step: it has no default, or that name."""
-    import inspect  # not at import: it costs more than all of us
+    import inspect  # lazily: it takes longer to import than this whole package
 
     try:
         parameters = list(inspect.signature(function).parameters.values())
@@ -93,7 +93,7 @@ def _wants_step(function: Callable[..., object]) -> bool:
 
 
 class _TorchUpdate(AbstractUpdate):
-    """Gradients into ``.grad`` of the parameters of the members' names, then `step` and `zero_grad`."""
+    """Assigns each member's gradient to its parameter's ``.grad``, then calls `step` and `zero_grad`."""
 
     def __init__(self, group: AbstractAccumulator[Any], optimizer: Any, params: Any) -> None:
         _check_steps_alone(optimizer)
@@ -156,7 +156,7 @@ def _torch_params(group: AbstractAccumulator[Any], optimizer: Any) -> Any:
 
 
 class _OptaxUpdate(AbstractUpdate):
-    """Dense gradients through the transformation, then its updates onto the parameters.
+    """Passes dense gradients to the transformation, and adds its updates to the parameters.
 
     NumPy arrays are changed in place, where workers read them; others are replaced, all at once.
     """
@@ -185,7 +185,7 @@ class _OptaxUpdate(AbstractUpdate):
         self.params = _as_given(self._group, changed)
 
     def _snapshot(self) -> Any:
-        """Return the parameters as they stay: JAX may read a NumPy array in place, and later than we write to it."""
+        """Return a snapshot of the parameters: JAX may read a NumPy array asynchronously, after we changed it."""
         copies = {name: np.array(old) if isinstance(old, np.ndarray) else old for name, old in self._params.items()}
         return _as_given(self._group, copies)
 
@@ -218,12 +218,12 @@ def _member(gradient: Any, name: str) -> Any:
 
 
 def _as_given(group: AbstractAccumulator[Any], params: dict[str, Any]) -> Any:
-    """Return parameters in the form in which a user has them: by member for a group, else the only one."""
+    """Return parameters in the user's form: by member for a group, else the only one."""
     return dict(params) if isinstance(group, AccumulatorGroup) else params[_ONLY]
 
 
 def _members_of(group: AbstractAccumulator[Any], params: Any) -> dict[str, Any]:
-    """Return the parameter of each member, and refuse what its gradients would not fit."""
+    """Return the parameter of each member, after checking its shape and dtype against the spec."""
     if not isinstance(group, AccumulatorGroup):
         params = {_ONLY: params}
     elif not isinstance(params, Mapping):

@@ -1,4 +1,4 @@
-"""What `SyncReplicas.worker(number)` returns: a worker that runs in a thread or in a process of its own."""
+"""The worker of a `SyncReplicas`, in a thread or in a process of its own."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 from gradquorum.targets.futures import LongWait
 
 _POLL_SECONDS = 0.5
-"""How long a worker waits for a step before it looks whether the round has gone back."""
+"""Interval at which a waiting worker checks whether the round needs another gradient from it."""
 
 _logger = logging.getLogger("gradquorum")
 
@@ -45,7 +45,7 @@ class ReplicaWorker:
         report: Callable[[int, Exception], None],
     ) -> None:
         self._group = group
-        self._worker: Any = group.worker(worker)  # type: ignore[attr-defined]  # every leaf of the class has it
+        self._worker: Any = group.worker(worker)  # type: ignore[attr-defined]  # every concrete subclass has it
         self._max_per_worker = max_per_worker
         self._report = report
         self._num_applied = 0
@@ -54,11 +54,11 @@ class ReplicaWorker:
         self._wait_for: int | None = None
         """The step to wait for before the next gradient; None to begin at once."""
         self._has_warned = False
-        """About gradients that come without `begin`."""
+        """Whether the warning about gradients without `begin` has been logged."""
         self._left = False
         self._process = os.getpid()
         self._training_closed = False
-        """Whether the training was closed under this worker."""
+        """Whether a call has failed because the training was closed."""
 
     @property
     def name(self) -> int:
@@ -97,7 +97,7 @@ class ReplicaWorker:
         return step
 
     def _wait(self, step: int, deadline: Deadline) -> None:
-        """Wait until a step is published, or the round wants a gradient computed on the parameters that are out."""
+        """Wait until a step is published, or the round needs a gradient of the already published step."""
         wait = LongWait()
         while True:
             try:
@@ -123,7 +123,7 @@ class ReplicaWorker:
         group = self._group
         if target_of(group).control(NumAccepted(self.name)) >= self._max_per_worker:
             return False
-        step = group.global_step  # in this order: that of the round looked at, or a later one's
+        step = group.global_step  # read in this order: the step is that of the round just checked, or later
         return group.published_step >= step
 
     def __iter__(self) -> Iterator[int]:
@@ -171,7 +171,7 @@ class ReplicaWorker:
         return receipt
 
     def _next_step(self, receipt: ApplyReceipt) -> int | None:
-        """Return the step whose parameters are worth computing on after this answer; None for the published one."""
+        """Return the step to wait for after this receipt; None to continue with the published one."""
         status, step = receipt.status, receipt.step
         if status in (ApplyStatus.STALE, ApplyStatus.DEFERRED):
             return step  # the chief may still be at its update
@@ -180,13 +180,13 @@ class ReplicaWorker:
                 self._applied_step, self._num_applied = step, 0
             self._num_applied += 1
             return step + 1 if self._num_applied >= self._max_per_worker else None
-        if status is ApplyStatus.REFUSED:  # by the open round, or too late for it and by what is deferred
+        if status is ApplyStatus.REFUSED:  # by the open round or, if it was late, by the deferred gradients
             return step if receipt.lag > spec_of(self._group).policy.max_lag else step + 1
         return None
 
     @contextlib.contextmanager
     def _detect_close(self) -> Iterator[None]:
-        """Note that the training was closed if a call of ours raises an error that has no other cause."""
+        """Record that the training was closed, unless the error comes from having left or from being a forked child."""
         try:
             yield
         except (CancelledError, ClosedError):

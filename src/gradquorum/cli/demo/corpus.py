@@ -12,7 +12,7 @@ import numpy.typing as npt
 
 Ids = npt.NDArray[np.int64]
 
-MAX_BYTES = 4 * 2**20  # what is read of a file: as much as a demo can learn in a minute, and /dev/zero ends
+MAX_BYTES = 4 * 2**20  # about what the demo can learn in a minute; it also bounds /dev/zero
 MIN_COUNT = 10
 MIN_WORDS = 500  # words of the vocabulary in the text; with fewer there is nothing to learn from
 MIN_VOCABULARY = 20

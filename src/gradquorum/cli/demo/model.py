@@ -103,7 +103,7 @@ class WordVectors:
 class Adagrad:
     """Adagrad on the rows that a gradient touches; all other rows and their history stay as they are.
 
-    Source: Duchi, Hazan and Singer 2011. The history starts at `epsilon`, so a division by zero cannot be.
+    Source: Duchi, Hazan and Singer 2011. The history starts at `epsilon`, which rules out a division by zero.
     """
 
     def __init__(self, table: Floats, learning_rate: float, epsilon: float = 1e-12) -> None:

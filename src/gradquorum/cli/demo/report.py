@@ -1,4 +1,4 @@
-"""What the demo prints: progress, nearest words, the comparison. Plain lines where there is no terminal."""
+"""Output of the demo: progress, nearest words, the comparison. Plain lines where there is no terminal."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ _MEMBERS = ("input", "output")
 
 @dataclass(frozen=True)
 class Regime:
-    """When the chief makes a step.
+    """A synchronization regime: the rule for when the chief makes a step.
 
     Attributes:
         required: the quorum; None for asynchronous training: a step for whatever has arrived, however old.
@@ -39,7 +39,7 @@ class Regime:
 
 @dataclass(frozen=True)
 class Stragglers:
-    """How long a gradient takes besides its arithmetic: `base` seconds, and with `probability` so much `more`."""
+    """Delay model: each gradient takes `base` extra seconds, and with `probability` another `more`."""
 
     name: str
     base: float
@@ -54,7 +54,7 @@ class Stragglers:
 
     @property
     def words(self) -> str:
-        """What happens, in words."""
+        """A description of the delays."""
         base = f"each gradient takes {self.base * 1000:.0f} ms"
         if not self.probability:
             return base
@@ -63,7 +63,7 @@ class Stragglers:
 
 @dataclass(frozen=True)
 class StudySettings:
-    """What all trials of a study share."""
+    """Settings shared by all trials of a study."""
 
     workers: int
     required: int
@@ -80,7 +80,7 @@ class StudySettings:
 
     @property
     def regimes(self) -> list[Regime]:
-        """Those that are compared."""
+        """The regimes that are compared."""
         return [
             Regime(f"all {self.workers}", self.workers),
             Regime(f"{self.required} of {self.workers}", self.required),
@@ -89,7 +89,7 @@ class StudySettings:
 
     @property
     def stragglers(self) -> list[Stragglers]:
-        """Those that they are compared under."""
+        """The delay models under which they are compared."""
         return [
             Stragglers("none", self.base),
             Stragglers("tail", self.base, self.probability, self.straggler),
@@ -97,13 +97,13 @@ class StudySettings:
 
     @property
     def seeds(self) -> range:
-        """One trial of each regime for each."""
+        """The seeds; each regime has one trial for each."""
         return range(self.seed, self.seed + self.num_seeds)
 
 
 @dataclass
 class Curve:
-    """What one trial did.
+    """Learning curve and totals of one trial.
 
     Attributes:
         seconds: since its workers were started, for each point.
@@ -174,7 +174,7 @@ class Trial:
         return self._finish()
 
     def _work(self, sync: gq.SyncReplicas, index: int) -> None:
-        """Begin, compute, apply, with a quorum."""
+        """Run one worker of a regime with a quorum."""
         with suppress(gq.ClosedError), sync.worker(index) as worker:
             for (batch, delay), _ in zip(self._tasks(index), worker, strict=False):
                 gradients = self._vectors.gradients(batch)
@@ -184,7 +184,7 @@ class Trial:
                 self._account(index, receipt.step - worker.step, used=bool(receipt))
 
     def _work_asynchronously(self, index: int) -> None:
-        """The same without waiting for anybody: no gradient is too old."""
+        """Run one asynchronous worker: it never waits, and no gradient is stale."""
         with suppress(gq.ClosedError):  # the time is over
             for batch, delay in self._tasks(index):
                 step = self._group.published_step
@@ -240,7 +240,7 @@ class Trial:
 
     @contextmanager
     def _time_limit(self) -> Iterator[None]:
-        """Close the group when the time is over or an exception comes through, and wake who sleeps."""
+        """Close the group and wake sleeping workers when the time is over or the block raises."""
 
         def end() -> None:
             self._over.set()
@@ -272,7 +272,7 @@ def run_study(
 
 @dataclass(frozen=True)
 class Spread:
-    """What something was over the seeds."""
+    """Median and range of a figure over the seeds."""
 
     median: float
     least: float

@@ -1,4 +1,4 @@
-"""What `gradquorum demo --study` does: checks, trains, prints, writes."""
+"""`gradquorum demo --study`: validation of its options, and the run that writes its results."""
 
 from __future__ import annotations
 

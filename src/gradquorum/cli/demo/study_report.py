@@ -1,4 +1,4 @@
-"""What a study found: figures with their spread, a verdict, JSON, and plots where matplotlib is installed."""
+"""Results of a study: figures with their spread, a verdict, JSON, and plots where matplotlib is installed."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ CLEAR = 1.05  # a ratio of times counts as a difference if all seeds are on one 
 
 @dataclass(frozen=True)
 class Row:
-    """What one regime did under one kind of stragglers, over the seeds.
+    """Figures of one regime under one kind of stragglers, over the seeds.
 
     Attributes:
         seconds_to_target: until the loss that every training under these stragglers reached.
@@ -146,7 +146,7 @@ def _text(spread: Spread, form: str) -> str:
 
 
 def write_json(path: Path, curves: Sequence[Curve], settings: StudySettings) -> None:
-    """Write all curves, what they come to, and what they were made with."""
+    """Write the curves, their summary, and the settings and machine that produced them."""
     found: dict[str, Any] = {
         "version": __version__,
         "engine": settings.engine or engine_name,

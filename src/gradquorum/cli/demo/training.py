@@ -27,7 +27,7 @@ _NEVER = 2**63 - 1  # a step that nobody publishes
 
 @dataclass(frozen=True)
 class Settings:
-    """How to train.
+    """Training settings.
 
     Attributes:
         workers: threads or processes that compute gradients.
@@ -52,7 +52,7 @@ class Settings:
 
 @dataclass(frozen=True)
 class Examples:
-    """What there is to learn from a text: the same for every training that is compared with another.
+    """Training and held-out examples of a text, shared by the trainings that are compared.
 
     Attributes:
         corpus: the text.
@@ -83,7 +83,7 @@ class Examples:
 
 @dataclass
 class Progress:
-    """What a training has done so far."""
+    """Counters of a running training."""
 
     steps: int = 0
     pairs: int = 0
