@@ -10,12 +10,15 @@ PYTEST_ARGS ?=
 
 # Tests are spread over the cores, but no more than eight: each process has a server of its own. In one: PYTEST_ARGS="-n 0".
 PYTEST_SPREAD := --numprocesses auto --maxprocesses 8 --dist worksteal
+# Many tests start Python. Without cached bytecode each of them would compile the package again.
+unexport PYTHONDONTWRITEBYTECODE
 
 SHELL := /bin/sh
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
-.PHONY: help demo test test-all test-ray lint bench sanitize sanitize-cpp sanitize-python fuzz guard accept-instructions clean FORCE
+.PHONY: help demo test test-slow test-frameworks test-ray test-all soak lint bench sanitize sanitize-cpp sanitize-python \
+        fuzz guard accept-instructions clean FORCE
 
 MAIN := .venv
 ALL := .venv-all
@@ -56,9 +59,18 @@ PIP_INSTALL = $(@D)/bin/python -m pip install --quiet --disable-pip-version-chec
 INSTALL_PACKAGE = $(PIP_INSTALL) --group build && \
                   $(PIP_INSTALL) --no-build-isolation -Cbuild-dir=build/$(@D) $(1) --editable '.[cli]' && touch $@
 
-$(MAIN)/.package $(ALL)/.package: %/.package: %/.interpreter $(NATIVE_INPUTS)
+$(MAIN)/.package: %/.package: %/.interpreter $(NATIVE_INPUTS)
 	@echo "make: installing gradquorum into $(@D)"
 	@$(call INSTALL_PACKAGE)
+
+# The extension is not compiled again: the build of $(MAIN) is packed as an editable wheel (PEP 660).
+$(ALL)/.package: %/.package: %/.interpreter $(MAIN)/.package
+	@echo "make: installing gradquorum into $(@D)"
+	@rm -rf build/$(@D) && mkdir -p build/$(@D)
+	@$(MAIN)/bin/python -c 'from scikit_build_core.build import build_editable; \
+	build_editable("build/$(@D)", {"build-dir": "build/$(MAIN)"})' > build/$(@D)/log 2>&1 || { cat build/$(@D)/log; exit 1; }
+	@wheel=$$(echo build/$(@D)/*.whl) && $(PIP_INSTALL) --force-reinstall --no-deps $$wheel && \
+	$(PIP_INSTALL) --group build "$$wheel[cli]" && touch $@
 
 $(SANITIZED)/.package: %/.package: %/.interpreter $(NATIVE_INPUTS)
 	@echo "make: installing gradquorum into $(@D), instrumented"
@@ -85,28 +97,45 @@ define check_engine
 	print("engine:", gq.engine_name); gq.engine_name == "$(EXPECTED_ENGINE)" or exit("expected the $(EXPECTED_ENGINE) engine")'
 endef
 
-test: $(MAIN)/.group-test ## the tests, under five minutes
+# tests/tiers.py sorts the cases into tiers. They run in three groups, in separate processes: many tests fork, which may deadlock
+# beside JAX's threads (collecting the frameworks' folders starts those), and the tests on Ray share a cluster.
+PYTEST := -m pytest $(PYTEST_SPREAD)
+NO_FRAMEWORK_FOLDERS := tests --ignore=tests/jax --ignore=tests/tensorflow --ignore=tests/torch
+PLAIN_TESTS := $(NO_FRAMEWORK_FOLDERS) -m "not ray and not frameworks"
+SLOW_TESTS := $(NO_FRAMEWORK_FOLDERS) -m "not ray and not frameworks and not quick"
+FRAMEWORK_TESTS := tests -m frameworks
+RAY_TESTS := $(NO_FRAMEWORK_FOLDERS) -m "ray and not frameworks"
+ALL_INSTALLED := $(ALL)/.group-test $(ALL)/.group-frameworks $(ALL)/.group-ray
+
+test: $(MAIN)/.group-test ## the quick tests, under 90 seconds on two cores
 	$(call check_engine,$(MAIN)/bin/python)
-	$(MAIN)/bin/python -m pytest tests $(PYTEST_SPREAD) -m "not slow and not frameworks" $(PYTEST_ARGS)
+	$(MAIN)/bin/python $(PYTEST) $(PLAIN_TESTS) $(PYTEST_ARGS)
 	@echo "make test: everything passed."
 
-# In three goes: many tests fork, which with JAX's threads beside them may deadlock, and those on Ray share a cluster.
-# JAX is loaded by test files of these already.
-OF_FRAMEWORKS := tests/jax tests/tensorflow tests/torch
-run_tests_on_ray = $(ALL)/bin/python -m pytest tests $(PYTEST_SPREAD) --require-all -m "ray and not frameworks" \
-                   $(OF_FRAMEWORKS:%=--ignore=%) $(PYTEST_ARGS)
+test-slow: $(MAIN)/.group-test ## the slow tests: installs, fuzzing, examples, killed processes (needs clang)
+	$(call check_engine,$(MAIN)/bin/python)
+	$(MAIN)/bin/python $(PYTEST) --tier ci --require-all $(SLOW_TESTS) $(PYTEST_ARGS)
+	@echo "make test-slow: everything passed."
 
-test-all: $(ALL)/.group-test $(ALL)/.group-frameworks $(ALL)/.group-ray ## with PyTorch, JAX, TensorFlow and Ray installed; nothing may be skipped
+test-frameworks: $(ALL_INSTALLED) ## the tests with PyTorch, JAX and TensorFlow
 	$(call check_engine,$(ALL)/bin/python)
-	$(ALL)/bin/python -m pytest tests $(PYTEST_SPREAD) --require-all -m "not ray and not frameworks" $(OF_FRAMEWORKS:%=--ignore=%) $(PYTEST_ARGS)
-	$(ALL)/bin/python -m pytest tests $(PYTEST_SPREAD) --require-all -m frameworks $(PYTEST_ARGS)
-	$(run_tests_on_ray)
-	$(ALL)/bin/python -m benchmarks.instructions $(GUARD_ARGS)
+	$(ALL)/bin/python $(PYTEST) --tier ci --require-all $(FRAMEWORK_TESTS) $(PYTEST_ARGS)
+	@echo "make test-frameworks: everything passed."
+
+test-ray: $(ALL_INSTALLED) ## the tests on Ray
+	$(call check_engine,$(ALL)/bin/python)
+	$(ALL)/bin/python $(PYTEST) --tier ci --require-all $(RAY_TESTS) $(PYTEST_ARGS)
+	@echo "make test-ray: everything passed."
+
+test-all: test test-slow test-frameworks test-ray guard ## those four and guard: every test on each of its targets
 	@echo "make test-all: everything passed."
 
-test-ray: $(ALL)/.group-test $(ALL)/.group-frameworks $(ALL)/.group-ray ## those of test-all that are on Ray
-	$(run_tests_on_ray)
-	@echo "make test-ray: everything passed."
+soak: $(ALL_INSTALLED) guard ## every case on every target and engine, with the long loops; before a release
+	$(call check_engine,$(ALL)/bin/python)
+	$(ALL)/bin/python $(PYTEST) --tier soak --require-all $(PLAIN_TESTS) $(PYTEST_ARGS)
+	$(ALL)/bin/python $(PYTEST) --tier soak --require-all $(FRAMEWORK_TESTS) $(PYTEST_ARGS)
+	$(ALL)/bin/python $(PYTEST) --tier soak --require-all $(RAY_TESTS) $(PYTEST_ARGS)
+	@echo "make soak: everything passed."
 
 lint: $(MAIN)/.group-lint ## ruff, mypy, and the layers of the imports
 	$(MAIN)/bin/ruff check .
@@ -142,7 +171,13 @@ sanitize-cpp: $(MAIN)/.package
 # --capture=sys: a report is written to the descriptor itself, and must be seen.
 sanitize-python: $(SANITIZED)/.group-test
 	$(call check_engine,$(INSTRUMENTED))
-	$(INSTRUMENTED) -m pytest tests $(PYTEST_SPREAD) --capture=sys -m "not slow and not frameworks" -o timeout=600 $(PYTEST_ARGS)
+	$(INSTRUMENTED) $(PYTEST) --tier ci --capture=sys -o timeout=600 $(NATIVE_TESTS) $(PYTEST_ARGS)
+
+# The tests that hand the extension their data: all sizes and layouts, from many threads, from shared memory and from damaged files.
+NATIVE_TESTS := $(addprefix tests/,contract core fuzz parity property race stress tables install/test_native_*.py) \
+                $(addprefix tests/targets/process/test_,$(addsuffix .py,apply_order budgets checkpoint_files checkpoints closing \
+                  dead_clients memory misbehaving_clients)) \
+                --ignore=tests/fuzz/test_libfuzzer.py -m "not reference and not frameworks and not ray"
 
 INSTRUMENTED = LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so) $$($(CXX) -print-file-name=libstdc++.so)" \
 	ASAN_OPTIONS=detect_leaks=0:allocator_may_return_null=1 UBSAN_OPTIONS=print_stacktrace=1 PYTHONMALLOC=malloc $(SANITIZED)/bin/python

@@ -21,6 +21,8 @@ import gradquorum as gq
 from gradquorum.targets.ray.local_cluster import local_cluster
 from tests.support import TARGETS, available_engines, servers
 
+pytest_plugins = ["pytester", "tests.tiers"]
+
 settings.register_profile(
     "quick", max_examples=150, stateful_step_count=40, derandomize=True, deadline=None, print_blob=True,
     phases=[Phase.explicit, Phase.reuse, Phase.generate, Phase.shrink],
@@ -64,8 +66,7 @@ class Maker:
 
 
 def pytest_addoption(parser):
-    parser.addoption("--slow", action="store_true", help="run the tests marked slow as well")
-    parser.addoption("--require-all", action="store_true", help="run slow tests, and count a skipped test as failed")
+    parser.addoption("--require-all", action="store_true", help="count a skipped test as failed")
 
 
 def pytest_configure(config):
@@ -76,53 +77,14 @@ def pytest_configure(config):
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-def _param(item, name, default):
-    """Return a parameter of a test, if it has that."""
-    return item.callspec.params.get(name, default) if hasattr(item, "callspec") else default
-
-
-def _is_twin(item):
-    """Whether the test differs from another one only in the engine of a server."""
-    default = available_engines()[-1]
-    return _param(item, "target", "local") != "local" and _param(item, "engine", default) != default
-
-
-IN_PROCESS = {"round_of", "GatedMerges", "reducer_class", "clock", "growth", "_fail_allocation_after"}
-"""What looks into the process of a round, or stops its merges or its clock: there is no way to do that to an actor."""
-LONG_SECONDS = 10.0
-"""From here on a stress test does no more than repeat a shorter one."""
-
-
-def _is_not_for_ray(item):
-    """Whether a test is one of a round on Ray that cannot be, or that differs little from another one."""
-    if _param(item, "target", "local") != "ray":
-        return False
-    if item.path.parent.name == "parity":
-        return True  # thousands of calls of which the other targets show the same
-    if _is_twin(item) or _param(item, "seconds", 0.0) > LONG_SECONDS:
-        return True
-    default = available_engines()[-1]
-    if _param(item, "other", default) != default:
-        return True  # between the engines there are files, which other targets have shown
-    return bool(IN_PROCESS & {*item.function.__code__.co_names, *item.fixturenames})
-
-
-def pytest_collection_modifyitems(config, items):
-    items[:] = [item for item in items if not _is_not_for_ray(item)]
-    for item in items:
-        if _param(item, "target", "local") == "ray":
-            item.add_marker(pytest.mark.ray)
-        if item.get_closest_marker("ray"):
-            item.add_marker(pytest.mark.slow)
-        if _is_twin(item):
-            item.add_marker(pytest.mark.slow)
-        if item.get_closest_marker("timeout") is None and item.get_closest_marker("slow"):
-            item.add_marker(pytest.mark.timeout(300 if item.get_closest_marker("ray") else 600))
-    wanted = config.getoption("--slow") or config.getoption("--require-all") or "slow" in config.option.markexpr
-    if not wanted:
-        slow = [item for item in items if item.get_closest_marker("slow")]
-        items[:] = [item for item in items if not item.get_closest_marker("slow")]
-        config.hook.pytest_deselected(items=slow)
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Collect the tests with the garbage collector off: it would walk the growing list again and again."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
 
 
 @pytest.hookimpl(wrapper=True)

@@ -59,7 +59,7 @@ slow_beyond_local = pytest.mark.parametrize(
     ["local", *(pytest.param(name, marks=pytest.mark.slow) for name in TARGETS[1:] if name != "ray")],
     indirect=True,
 )
-"""Marks a test of thousands of calls: to a server those are for `make test-all`, to actors they are too many."""
+"""Marks a test of thousands of calls: to a server those are slow, to actors they are too many."""
 
 
 @contextlib.contextmanager

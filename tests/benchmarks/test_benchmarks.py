@@ -116,6 +116,7 @@ def test_pages_expect_the_figures_of_the_latest_run():
     assert pages == {path: (docs.ROOT / path).read_text() for path in ("README.md", "docs/benchmarks.md")}
 
 
+@pytest.mark.slow
 def test_command_expect_a_summary_and_json_with_commit_and_processor(tmp_path):
     command = [
         sys.executable,

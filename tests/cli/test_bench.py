@@ -56,6 +56,7 @@ def test_bench_when_an_option_is_invalid_says_so_in_one_line(capsys, arguments, 
     assert words in err
 
 
+@pytest.mark.slow
 def test_bench_when_no_round_ends_in_time_says_so(capsys, monkeypatch):
     def begin_and_wait(sender):
         sender.accumulator.worker(sender.name)

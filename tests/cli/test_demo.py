@@ -49,6 +49,7 @@ def test_demo_when_run_prints_progress_and_neighbours_and_succeeds(text, capsys)
     assert "\x1b" not in out
 
 
+@pytest.mark.slow
 def test_demo_when_comparing_prints_a_table_of_both_quorums(text, capsys):
     assert main(["demo", "--text", str(text), *QUICK, "--compare", "1"]) == 0
     out = capsys.readouterr().out
@@ -60,6 +61,7 @@ def test_demo_when_comparing_prints_a_table_of_both_quorums(text, capsys):
     assert re.search(r"4 of 4 \W+ \S+ \W+ 0% ", out)  # with everyone required nothing can be late
 
 
+@pytest.mark.slow
 def test_demo_when_all_are_required_compares_with_one_fewer(text, capsys):
     arguments = ["demo", "--text", str(text), *QUICK, "--compare", "1", "--workers", "2", "--required", "2"]
     assert main(arguments) == 0
@@ -82,6 +84,7 @@ def test_demo_when_the_engine_is_named_uses_it(text):
     assert main(["demo", "--text", str(text), *QUICK, "--engine", "reference"]) == 0
 
 
+@pytest.mark.slow
 def test_demo_when_the_straggler_sleeps_a_minute_does_not_wait_for_it(text, capsys):
     arguments = ["demo", "--text", str(text), *QUICK, "--straggler", "60000", "--compare", "1"]
     assert main(arguments) == 0
@@ -174,6 +177,7 @@ def test_library_when_imported_imports_neither_click_nor_rich():
     assert run(sys.executable, "-c", program).stdout == "[]\n"
 
 
+@pytest.mark.slow
 def test_demo_when_standard_output_is_ascii_still_succeeds(tmp_path):
     path = tmp_path / "text.txt"
     path.write_text(TEXT.replace("word", "größe"), encoding="utf-8")
@@ -183,6 +187,7 @@ def test_demo_when_standard_output_is_ascii_still_succeeds(tmp_path):
     assert "gr??e" in done.stdout
 
 
+@pytest.mark.slow
 def test_demo_when_interrupted_says_so_in_one_line_and_exits_130(text):
     command = [sys.executable, "-m", "gradquorum", "demo", "--text", str(text)]
     command += ["--epochs", "10000", "--straggler", "60000"]

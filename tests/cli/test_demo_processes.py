@@ -13,6 +13,8 @@ from gradquorum.cli.demo.corpus import Corpus
 from gradquorum.cli.demo.training import Examples, Settings, Training
 from tests.support import TEXT
 
+pytestmark = pytest.mark.slow
+
 SETTINGS = Settings(workers=3, required=3, dim=8, batch_size=128)
 
 

@@ -9,6 +9,8 @@ import pytest
 import gradquorum as gq
 from tests.support import STRICT_PYTHON, TIMEOUT, accept
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("safetensors")
 
 

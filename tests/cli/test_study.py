@@ -17,6 +17,8 @@ from gradquorum.cli.demo.study_report import plot, reached, summarise, target_lo
 from gradquorum.cli.demo.training import Examples
 from tests.support import TEXT
 
+pytestmark = pytest.mark.slow
+
 SHORT = StudySettings(
     workers=3, required=2, seconds=0.2, straggler=0.02, dim=4, num_seeds=1, base=0.001, batch_size=32
 )  # fmt: skip

@@ -123,6 +123,7 @@ def test_i12_empty_grad_shape_is_right_for_scalar_rows_without_constraint(make):
     np.testing.assert_array_equal(acc.take_grad(1, timeout=0).shape, [-1])
 
 
+@pytest.mark.slow
 def test_c1_applies_without_overlap_do_nothing_with_what_is_in_the_round(make, monkeypatch):
     # What that means in seconds is for the benchmarks (`--only flat`).
     rng = np.random.default_rng(0)

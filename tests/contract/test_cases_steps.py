@@ -215,6 +215,7 @@ def test_s16_take_cut_off_during_its_merge_loses_nothing(make, engine, error):
     assert_rows(acc.take_grad(1, timeout=0), [0], [9.0])
 
 
+@pytest.mark.slow
 def test_s17_two_tables_of_a_group_hold_the_same_gradients(make, run_thread, target):
     spec = gq.SparseSpec("float64", (16, 1), "SUM")
     group = make.group({"one": spec, "other": spec})
@@ -242,6 +243,7 @@ def test_s17_two_tables_of_a_group_hold_the_same_gradients(make, run_thread, tar
         worker.result()
 
 
+@pytest.mark.slow
 def test_s18_gradients_of_old_parameters_never_pass_as_fresh(make, run_thread, target):
     acc = make.sparse("float64", (1, 1), compact=False)
     parameters = {"version": 0}

@@ -8,6 +8,8 @@ import pytest
 import gradquorum as gq
 from tests.support import accept, accept_many, apply, assert_rows, column, times
 
+pytestmark = pytest.mark.arithmetic
+
 REDUCTIONS = ["MEAN", "SUM", "MEAN_BY_COUNT", "MEAN_BY_WEIGHT"]
 
 

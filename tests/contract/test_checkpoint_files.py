@@ -283,6 +283,7 @@ def test_array_of_no_gradient_is_refused(make):
 
 
 @given(data=st.data())
+@pytest.mark.slow
 def test_file_with_changed_bytes_is_refused_or_loads_a_round_that_can_be_taken(data):
     import tempfile
 

@@ -71,6 +71,7 @@ def fill(acc, rng, count, num_ids=300, rows=200, width=4):
 
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("reduction", ["MEAN", "SUM", "MEAN_BY_COUNT", "MEAN_BY_WEIGHT"])
+@pytest.mark.arithmetic
 def test_restored_round_gives_the_same_bits_on_either_engine(make, other, tmp_path, dtype, reduction):
     if dtype.startswith("int") and reduction != "SUM":
         return
@@ -88,6 +89,8 @@ def test_restored_round_gives_the_same_bits_on_either_engine(make, other, tmp_pa
 @pytest.mark.parametrize("dtype", ["float16", "float32", "bfloat16", "complex64"])
 @pytest.mark.parametrize("reduction", ["MEAN", "MEAN_BY_WEIGHT"])
 @pytest.mark.parametrize("staleness", ["strict", Weighted()], ids=repr)
+@pytest.mark.arithmetic
+@pytest.mark.slow
 def test_compacted_log_gives_the_same_bits_on_either_engine(make, other, dtype, reduction, staleness):
     options = {"reduction_type": reduction, "staleness": staleness}
     acc = make.sparse(dtype, **options)

@@ -7,6 +7,8 @@ import pytest
 import gradquorum as gq
 from tests.support import accept, assert_rows, assert_same_bits, column
 
+pytestmark = pytest.mark.arithmetic
+
 FLOATING = ["float16", "bfloat16", "float32", "float64", "complex64", "complex128"]
 REDUCTIONS = ["MEAN", "SUM", "MEAN_BY_COUNT", "MEAN_BY_WEIGHT"]
 

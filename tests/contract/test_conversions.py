@@ -6,6 +6,8 @@ import pytest
 import gradquorum as gq
 from tests.support import accept, assert_rows, assert_same_bits, column, unchanged
 
+pytestmark = pytest.mark.arithmetic
+
 INTEGERS = ["int8", "int16", "int32", "int64", "uint8", "uint16", "uint32", "uint64", ">i4", ">u8"]
 
 

@@ -7,6 +7,8 @@ import gradquorum as gq
 from tests.arithmetic import as_dtype
 from tests.support import TIMEOUT, assert_same_bits, blocks_until, unchanged
 
+pytestmark = pytest.mark.arithmetic
+
 
 def add(acc, *values, **options):
     options.setdefault("local_step", None)

@@ -99,6 +99,7 @@ with contextlib.ExitStack() as stack:
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 @pytest.mark.parametrize("house", ["local", "hosted", "process"])
+@pytest.mark.slow
 def test_forked_child_that_ends_inside_of_with_blocks_ends_as_it_wants_and_closes_nothing(house):
     if house != "local" and sys.platform != "linux":
         pytest.skip("several processes need Linux")

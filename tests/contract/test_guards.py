@@ -18,6 +18,8 @@ from tests.support import (
     wait_until,
 )
 
+pytestmark = pytest.mark.arithmetic
+
 BAD = [np.nan, np.inf, -np.inf]
 
 

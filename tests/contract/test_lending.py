@@ -6,6 +6,8 @@ import pytest
 import gradquorum as gq
 from tests.support import GatedMerges, accept, apply, assert_rows, column, failing_merges, only_local
 
+pytestmark = pytest.mark.arithmetic
+
 
 @pytest.mark.parametrize("indices", [[0], [0, 3], [3, 0], [3, 3]])
 def test_copy_by_default_lets_the_caller_reuse_its_arrays_at_once(acc, indices):

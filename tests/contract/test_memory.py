@@ -65,6 +65,7 @@ def same_ids(acc, times, rows):
 
 
 @slow_beyond_local
+@pytest.mark.slow
 def test_c2_memory_of_the_same_ids_10_000_times_is_constant(make, growth):
     acc = make.sparse("float32", (1000, 16))
     rows = np.ones((100, 16), np.float32)
@@ -156,6 +157,7 @@ def test_memory_of_a_dense_round_is_one_running_sum(make, growth):
 
 @only_local("others cost more than this shows")
 @pytest.mark.parametrize("ids", [[], [7]], ids=["empty", "one row"])
+@pytest.mark.slow
 def test_memory_stays_bounded_however_many_gradients_of_few_rows_or_none_come(make, growth, ids):
     acc = make.sparse("float32", (None, 1))
     indices, rows = np.array(ids, np.int64), np.ones((len(ids), 1), np.float32)
@@ -165,6 +167,7 @@ def test_memory_stays_bounded_however_many_gradients_of_few_rows_or_none_come(ma
     assert acc.take_grad(6000, timeout=0).num_gradients == 6000
 
 
+@pytest.mark.slow
 def test_memory_of_deferred_gradients_is_bounded_once_they_are_in_a_round(make, growth):
     acc = make.sparse("float32", (1000, 16), staleness=gq.Defer())
     acc.set_global_step(1)

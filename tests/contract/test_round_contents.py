@@ -18,6 +18,8 @@ from tests.support import (
     times,
 )
 
+pytestmark = pytest.mark.arithmetic
+
 DTYPES = ["float16", "bfloat16", "float32", "float64", "complex64", "complex128"]
 MEANS = ["MEAN", "SUM", "MEAN_BY_COUNT"]
 

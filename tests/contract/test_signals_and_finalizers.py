@@ -52,6 +52,7 @@ print(nested > 20, total == accepted + nested)
 """
 
 
+@pytest.mark.slow
 def test_methods_called_by_a_signal_handler_neither_block_nor_lose_anything(engine):
     assert run_python(SIGNALS, engine).split() == ["True", "True"]
 
@@ -165,6 +166,7 @@ for _ in range(2000):
 
 
 @pytest.mark.parametrize("engine", available_engines())
+@pytest.mark.slow
 def test_exit_while_daemon_threads_offer_lists_is_a_clean_one(engine):
     for _ in range(6):
         assert run_python(EXIT_WITH_LISTS, engine) == ""

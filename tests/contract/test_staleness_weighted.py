@@ -20,6 +20,8 @@ from tests.support import (
     unchanged,
 )
 
+pytestmark = pytest.mark.arithmetic
+
 
 @pytest.mark.parametrize(
     ("reduction", "weights", "expected"),

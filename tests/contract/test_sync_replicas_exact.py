@@ -9,6 +9,8 @@ import pytest
 import gradquorum as gq
 from tests.support import TIMEOUT, assert_same_bits
 
+pytestmark = pytest.mark.arithmetic
+
 MEMBERS = ("MEAN", "SUM", "MEAN_BY_COUNT")
 
 

@@ -73,6 +73,7 @@ def test_sparse_log_when_merged_any_way_expect_reference_bits(kernels, dtype, ac
 
 @pytest.mark.parametrize(("dtype", "accumulate"), PAIRS, ids=lambda dtype: dtype.name)
 @pytest.mark.parametrize("width", [1, 2, 24])
+@pytest.mark.slow
 def test_large_log_when_merged_with_threads_expect_reference_bits(dtype, accumulate, width):
     rng = np.random.default_rng(3)
     reduction = "SUM" if dtype.kind == "i" else "MEAN"

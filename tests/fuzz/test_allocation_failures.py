@@ -147,6 +147,7 @@ def test_apply_when_an_allocation_fails_expect_nothing_changed_and_the_retry_cou
 
 @cases
 @pytest.mark.parametrize("how", ["take", "future"])
+@pytest.mark.slow
 def test_take_when_an_allocation_fails_expect_the_round_kept_for_the_next(build, apply, how):
     expected = expected_of(build, apply, 3)
     failed = 0

@@ -15,6 +15,7 @@ SLOW_SEEDS = (1, 2, 3, 4)
 SLOW_CALLS = 30_000
 
 
+@pytest.mark.slow
 def test_boundary_when_fuzzed_expect_right_results_or_proper_errors(tmp_path):
     report = run_boundary(0, QUICK_CALLS, tmp_path, seconds=110)
     assert report["calls"] >= QUICK_CALLS
@@ -22,8 +23,10 @@ def test_boundary_when_fuzzed_expect_right_results_or_proper_errors(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", SLOW_SEEDS)
-def test_boundary_when_fuzzed_a_hundred_thousand_times_expect_no_fault(seed, tmp_path):
+@pytest.mark.parametrize(
+    "seed", [SLOW_SEEDS[0], *(pytest.param(seed, marks=pytest.mark.soak) for seed in SLOW_SEEDS[1:])]
+)
+def test_boundary_when_fuzzed_at_length_expect_no_fault(seed, tmp_path):
     assert SLOW_CALLS * len(SLOW_SEEDS) >= 100_000
     report = run_boundary(seed, SLOW_CALLS, tmp_path, seconds=500)
     assert report["calls"] >= SLOW_CALLS

@@ -21,6 +21,6 @@ def test_every_target_is_there():
     assert libfuzzer.TARGETS == ["compaction", "dense", "merge", "order", "scan"]
 
 
-@pytest.mark.parametrize("target", libfuzzer.TARGETS)
-def test_core_when_fuzzed_expect_what_the_model_says(built, target):
-    assert libfuzzer.run(target, SECONDS) > 2 * libfuzzer.NUM_SEEDS
+@pytest.mark.parametrize("fuzzer", libfuzzer.TARGETS)
+def test_core_when_fuzzed_expect_what_the_model_says(built, fuzzer):
+    assert libfuzzer.run(fuzzer, SECONDS) > 2 * libfuzzer.NUM_SEEDS

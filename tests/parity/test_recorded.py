@@ -20,7 +20,7 @@ for _program, _trace in RECORDED:
     BY_CONFIG[_program.config].append((_program, _trace))
 
 # Programs are full of gradients that come late on purpose.
-pytestmark = pytest.mark.filterwarnings("ignore::gradquorum.StaleGradientWarning")
+pytestmark = [pytest.mark.arithmetic, pytest.mark.filterwarnings("ignore::gradquorum.StaleGradientWarning")]
 
 MESSAGES = {
     "local_step": r"Argument local_step must be scalar, but had bad shape \[1(,1)?\]",

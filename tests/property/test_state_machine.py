@@ -276,7 +276,10 @@ def _case(machine_kind, machine_engine):
         kind, engine = machine_kind, machine_engine
 
     Bound.__qualname__ = Bound.__name__ = f"{machine_kind.__name__}On{machine_engine.title()}"
-    return pytest.mark.filterwarnings("ignore::gradquorum.StaleGradientWarning")(Bound.TestCase)
+    case = pytest.mark.filterwarnings("ignore::gradquorum.StaleGradientWarning")(Bound.TestCase)
+    if machine_engine != available_engines()[-1]:
+        return pytest.mark.slow(pytest.mark.reference(case))
+    return case if machine_kind is Accumulator else pytest.mark.slow(case)
 
 
 for _kind, _engine in itertools.product([Accumulator, Group], available_engines()):

@@ -6,12 +6,12 @@ import threading
 import pytest
 
 import gradquorum as gq
-from tests.support import TIMEOUT, Call, accept, drain, num_waiting, times
+from tests.support import TIMEOUT, Call, accept, drain, num_waiting
 
 
 @pytest.fixture
-def repetitions(target):
-    return times(300, target)
+def repetitions(repeats):
+    return repeats(300)
 
 
 class Race:
@@ -171,8 +171,8 @@ def test_leave_racing_with_a_new_take_ends_it(make, repetitions):
         assert isinstance(race.calls[1].error(), gq.UnavailableError)
 
 
-def test_future_of_the_shortest_of_timeouts_always_ends(acc, switch_often):
-    futures = [acc.submit_take(1, timeout=(repetition % 50) * 1e-6) for repetition in range(2000)]
+def test_future_of_the_shortest_of_timeouts_always_ends(acc, switch_often, repeats):
+    futures = [acc.submit_take(1, timeout=(repetition % 50) * 1e-6) for repetition in range(repeats(2000))]
     for future in futures:
         assert isinstance(future.exception(TIMEOUT), gq.DeadlineExceededError)
     assert (num_waiting(acc), acc.global_step) == (0, 0)

@@ -53,6 +53,7 @@ assert os.waitpid(child, 0)[1] == 0
 """
 
 
+@pytest.mark.slow
 def test_child_forked_during_the_first_call_of_another_thread_works(tmp_path):
     library = tmp_path / "slow.so"
     subprocess.run(["cc", "-shared", "-fPIC", "-x", "c", "-", "-o", library, "-ldl"], input=SLOW, text=True, check=True)

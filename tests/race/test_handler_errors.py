@@ -10,10 +10,9 @@ import itertools
 import sys
 
 import numpy as np
-import pytest
 
 import gradquorum as gq
-from tests.support import TARGETS, TIMEOUT, accept
+from tests.support import TIMEOUT, accept, slow_beyond_local
 
 
 class HandlerError(IndexError, ValueError, RuntimeError):
@@ -43,7 +42,7 @@ def raised_at(moment, error, call):
     return None, left < 0
 
 
-@pytest.mark.parametrize("target", [name for name in TARGETS if name != "ray"], indirect=True)  # so many calls
+@slow_beyond_local
 def test_error_of_a_signal_handler_comes_out_of_any_moment_of_a_call_and_ends_nothing_else(make, monkeypatch):
     printed = []  # what Python does with an error in a finalizer
     monkeypatch.setattr(sys, "unraisablehook", printed.append)

@@ -100,14 +100,11 @@ class Appliers:
         return sum(self.accepted)
 
 
-def interrupted_takes(seconds, seed, take, **interrupts):
-    """Call `take()` for some seconds under interrupts, longer until enough came, on a busy machine.
-
-    Return what it returned and how many interrupts came.
-    """
-    results, until = [], time.monotonic() + seconds
+def interrupted_takes(num_interrupts, seed, take, **interrupts):
+    """Call `take()` until so many interrupts have come; return what it returned and how many came."""
+    results, deadline = [], time.monotonic() + 4 * TIMEOUT
     with Interrupts(seed, **interrupts) as interrupts:
-        while time.monotonic() < until or (interrupts.count < LEAST_INTERRUPTS and time.monotonic() < until + TIMEOUT):
+        while interrupts.count < num_interrupts and time.monotonic() < deadline:
             try:
                 interrupts.armed = True
                 result = take()
@@ -134,46 +131,46 @@ def assert_each_is_taken_once(acc, results, accepted):
     assert sorted(grad.step for grad in results) == list(range(len(results)))
 
 
-SECONDS = [1.2, pytest.param(60.0, marks=pytest.mark.slow)]
 LEAST_INTERRUPTS = 60
+NUM_INTERRUPTS = [LEAST_INTERRUPTS, pytest.param(6000, marks=pytest.mark.soak)]
 
 
-@pytest.mark.parametrize("seconds", SECONDS)
+@pytest.mark.parametrize("num_interrupts", NUM_INTERRUPTS)
 @pytest.mark.parametrize("number", [1, 7])
-def test_ctrl_c_at_any_moment_of_a_take_loses_nothing(make, seconds, number):
+def test_ctrl_c_at_any_moment_of_a_take_loses_nothing(make, num_interrupts, number):
     acc = make.sparse("float64", (2, 1), reduction_type="SUM")
     appliers = Appliers(offer_row(acc))
-    results, count = interrupted_takes(seconds, number, lambda: acc.take_grad(number, timeout=0.01))
+    results, count = interrupted_takes(num_interrupts, number, lambda: acc.take_grad(number, timeout=0.01))
     accepted = appliers.stop()
-    assert count >= LEAST_INTERRUPTS
+    assert count >= num_interrupts
     assert_each_is_taken_once(acc, results, accepted)
     assert acc.global_step == len(results)
 
 
-@pytest.mark.parametrize("seconds", SECONDS)
-def test_ctrl_c_at_any_moment_of_submitting_a_take_loses_nothing(make, seconds):
+@pytest.mark.parametrize("num_interrupts", NUM_INTERRUPTS)
+def test_ctrl_c_at_any_moment_of_submitting_a_take_loses_nothing(make, num_interrupts):
     acc = make.sparse("float64", (2, 1), reduction_type="SUM")
     appliers = Appliers(offer_row(acc))
     futures, count = interrupted_takes(
-        seconds, 5, lambda: acc.submit_take(1, timeout=1.0), longest=2e-3, handler_seconds=3e-3
+        num_interrupts, 5, lambda: acc.submit_take(1, timeout=1.0), longest=2e-3, handler_seconds=3e-3
     )
     accepted = appliers.stop()
     results = [future.result() for future in futures if future.exception(TIMEOUT) is None]
-    assert count >= LEAST_INTERRUPTS
+    assert count >= num_interrupts
     assert_each_is_taken_once(acc, results, accepted)
 
 
-@pytest.mark.parametrize("seconds", SECONDS)
-def test_ctrl_c_at_any_moment_of_an_exact_take_loses_nothing(make, seconds):
+@pytest.mark.parametrize("num_interrupts", NUM_INTERRUPTS)
+def test_ctrl_c_at_any_moment_of_an_exact_take_loses_nothing(make, num_interrupts):
     acc = make.sparse("float64", (2, 1), reduction_type="SUM", compact=False)
     appliers = Appliers(offer_row(acc))
 
     def take():
         return acc.take_grad(5, timeout=0.01, exact=True)
 
-    results, count = interrupted_takes(seconds, 3, take)
+    results, count = interrupted_takes(num_interrupts, 3, take)
     accepted = appliers.stop()
-    assert count >= LEAST_INTERRUPTS
+    assert count >= num_interrupts
     assert all(grad.num_gradients == 5 for grad in results)
     while acc.num_undelivered or acc.num_accumulated():
         results.append(acc.take_grad(1, timeout=TIMEOUT))
@@ -188,7 +185,7 @@ def test_ctrl_c_at_any_moment_of_a_group_take_keeps_members_together(make):
         return group.apply({"one": ([number], [[1.0]]), "total": [1.0]}, local_step=None)
 
     appliers = Appliers(offer)
-    results, count = interrupted_takes(1.2, 9, lambda: group.take(3, timeout=0.01))
+    results, count = interrupted_takes(LEAST_INTERRUPTS, 9, lambda: group.take(3, timeout=0.01))
     accepted = appliers.stop()
     while group.num_undelivered or group.num_accumulated():
         results.append(group.take(1, timeout=TIMEOUT))
@@ -210,7 +207,7 @@ def test_ctrl_c_while_takes_of_others_wait_leaves_their_turn_to_them(make):
 
     taking = Call(take_too)
     appliers = Appliers(offer_row(acc))
-    results, count = interrupted_takes(1.2, 5, lambda: acc.take_grad(2, timeout=0.01))
+    results, count = interrupted_takes(LEAST_INTERRUPTS, 5, lambda: acc.take_grad(2, timeout=0.01))
     accepted = appliers.stop()
     stop.set()
     taking.result()
@@ -304,7 +301,7 @@ def test_ctrl_c_of_an_apply_that_waits_for_room_leaves_nothing_that_counts_later
 
 
 def test_ctrl_c_while_a_thread_of_ours_starts_comes_out_as_it_is():
-    _, count = interrupted_takes(2.0, 1, lambda: Daemon(int, "test").start(), handler_seconds=1e-4)
+    _, count = interrupted_takes(1000, 1, lambda: Daemon(int, "test").start(), handler_seconds=1e-4)
     assert count >= LEAST_INTERRUPTS
 
 

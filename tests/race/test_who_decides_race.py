@@ -18,15 +18,14 @@ from tests.support import (
     column,
     drain,
     num_waiting,
-    times,
     wait_for_waiters,
     wait_until,
 )
 
 
 @pytest.fixture
-def repetitions(target):
-    return times(1000, target)
+def repetitions(repeats):
+    return repeats(1000)
 
 
 def take_in_thread(acc, number, *, after=0):
@@ -44,7 +43,7 @@ FORMS = {"thread": take_in_thread, "future": take_in_background}
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_s15_late_gradient_is_stale_in_1000_of_1000_repetitions(acc, form, repetitions):
+def test_s15_late_gradient_is_stale_in_every_repetition(acc, form, repetitions):
     rows = [column(value) for value in (1, 3, 100)]
     for repetition in range(repetitions):
         take = FORMS[form](acc, 2)

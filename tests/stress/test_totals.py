@@ -10,7 +10,8 @@ import pytest
 import gradquorum as gq
 from tests.support import TIMEOUT, Call
 
-SECONDS = [1.5, pytest.param(15.0, marks=pytest.mark.slow)]
+NUM_APPLIES = [150, pytest.param(10_000, marks=pytest.mark.soak)]
+"""Calls that each thread makes."""
 NUM_ROWS = 50
 
 
@@ -32,16 +33,15 @@ class Tally:
             self.accepted += 1
 
 
-def run_workers(work, seconds, count=8):
-    """Run `work(number, tally, until)` in threads; return their tallies."""
+def run_workers(work, count=8):
+    """Run `work(number, tally)` in threads; return their tallies."""
     tallies = [Tally() for _ in range(count)]
-    until = time.monotonic() + seconds
-    calls = [Call(work, number, tally, until) for number, tally in enumerate(tallies)]
+    calls = [Call(work, number, tally) for number, tally in enumerate(tallies)]
     return tallies, calls
 
 
-def finish(calls, seconds):
-    deadline = time.monotonic() + seconds + TIMEOUT
+def finish(calls):
+    deadline = time.monotonic() + 4 * TIMEOUT
     for call in calls:
         while call.running and time.monotonic() < deadline:
             time.sleep(0.01)
@@ -56,17 +56,16 @@ def random_gradient(rng, number):
 
 
 @pytest.mark.filterwarnings("ignore::gradquorum.StaleGradientWarning")
-@pytest.mark.parametrize("seconds", SECONDS)
+@pytest.mark.parametrize("num_applies", NUM_APPLIES)
 @pytest.mark.parametrize("options", [{}, {"compact": False}, {"order": "worker"}], ids=str)
-def test_totals_of_eight_threads_are_exact(make, seconds, options):
+def test_totals_of_eight_threads_are_exact(make, num_applies, options):
     acc = make.sparse("float64", (NUM_ROWS, 1), reduction_type="SUM", **options)
     sums, counted = np.zeros(NUM_ROWS), [0, 0]
     stop = threading.Event()
 
-    def work(number, tally, until):
+    def work(number, tally):
         rng = random.Random(number)
-        sequence = 0
-        while time.monotonic() < until:
+        for sequence in range(num_applies):
             indices, values = random_gradient(rng, number)
             step = acc.global_step - rng.choice([0, 0, 0, 1])
             marks = {"worker": number, "sequence": sequence}
@@ -74,7 +73,6 @@ def test_totals_of_eight_threads_are_exact(make, seconds, options):
             if rng.random() < 0.1:
                 again = acc.apply_grad(indices, values, local_step=None, **marks)
                 assert again.status is gq.ApplyStatus.DUPLICATE
-            sequence += 1
 
     def take():
         while not stop.is_set():
@@ -87,8 +85,8 @@ def test_totals_of_eight_threads_are_exact(make, seconds, options):
             counted[1] += 1
 
     taker = Call(take)
-    tallies, calls = run_workers(work, seconds)
-    finish(calls, seconds)
+    tallies, calls = run_workers(work)
+    finish(calls)
     stop.set()
     taker.result()
     while acc.num_accumulated():
@@ -101,15 +99,15 @@ def test_totals_of_eight_threads_are_exact(make, seconds, options):
     assert gq.ApplyStatus.ACCEPTED in set().union(*(tally.statuses for tally in tallies))
 
 
-@pytest.mark.parametrize("seconds", SECONDS)
-def test_totals_with_cancels_timeouts_and_discards_are_exact(make, seconds):
+@pytest.mark.parametrize("num_applies", NUM_APPLIES)
+def test_totals_with_cancels_timeouts_and_discards_are_exact(make, num_applies):
     acc = make.sparse("float64", (NUM_ROWS, 1), reduction_type="SUM")
     delivered, discarded = [], []
     stop = threading.Event()
 
-    def work(number, tally, until):
+    def work(number, tally):
         rng = random.Random(number)
-        while time.monotonic() < until:
+        for _ in range(num_applies):
             indices, values = random_gradient(rng, number)
             tally.add(acc.apply_grad(indices, values, local_step=None), indices, values)
             if rng.random() < 0.01:
@@ -127,8 +125,8 @@ def test_totals_with_cancels_timeouts_and_discards_are_exact(make, seconds):
                 continue
 
     takers = [Call(take) for _ in range(2)]
-    tallies, calls = run_workers(work, seconds, 6)
-    finish(calls, seconds)
+    tallies, calls = run_workers(work, 6)
+    finish(calls)
     stop.set()
     for taker in takers:
         taker.result()
@@ -136,15 +134,15 @@ def test_totals_with_cancels_timeouts_and_discards_are_exact(make, seconds):
     assert sum(delivered) + sum(discarded) + left == sum(tally.accepted for tally in tallies)
 
 
-@pytest.mark.parametrize("seconds", SECONDS)
-def test_totals_under_a_budget_that_blocks_are_exact(make, seconds):
+@pytest.mark.parametrize("num_applies", NUM_APPLIES)
+def test_totals_under_a_budget_that_blocks_are_exact(make, num_applies):
     acc = make.sparse("float64", None, reduction_type="SUM", max_bytes=20_000, on_full="block")
     rows = np.ones((10, 16))
     total, taken = [0, 0.0], threading.Event()
 
-    def work(number, tally, until):
+    def work(number, tally):
         rng = random.Random(number)
-        while time.monotonic() < until:
+        for _ in range(num_applies):
             indices = np.array(rng.sample(range(10_000), 10))
             try:
                 tally.accepted += bool(acc.apply_grad(indices, rows, local_step=None, timeout=0.05))
@@ -163,8 +161,8 @@ def test_totals_under_a_budget_that_blocks_are_exact(make, seconds):
             total[1] += float(grad.values.sum())
 
     taker = Call(take)
-    tallies, calls = run_workers(work, seconds)
-    finish(calls, seconds)
+    tallies, calls = run_workers(work)
+    finish(calls)
     taken.set()
     taker.result()
     while acc.num_accumulated():

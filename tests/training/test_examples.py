@@ -14,6 +14,7 @@ FORMS = [[], ["--processes"]] if sys.platform == "linux" else [[]]
 
 
 @pytest.mark.parametrize("form", FORMS, ids=lambda form: " ".join(form) or "threads")
+@pytest.mark.slow
 def test_matrix_factorisation_goes_on_when_a_worker_is_gone_half_way(form):
     done = subprocess.run([*STRICT_PYTHON, str(EXAMPLE), *form], capture_output=True, text=True, timeout=100)
     assert done.returncode == 0

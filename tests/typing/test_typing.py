@@ -42,6 +42,7 @@ def cache(tmp_path_factory):
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.slow
 def test_right_usage_has_no_error(cache):
     assert mypy(HERE / "usage.py", cache) == ""
 

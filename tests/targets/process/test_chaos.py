@@ -114,6 +114,7 @@ def test_every_gradient_is_in_one_take_whoever_is_killed_and_when(tmp_path, num_
     run_chaos(tmp_path, np.random.default_rng(seed), num_kills)
 
 
+@pytest.mark.slow
 def test_every_gradient_is_in_one_take_when_each_point_was_hit(tmp_path):
     run_chaos(tmp_path, np.random.default_rng(0), 15)
 

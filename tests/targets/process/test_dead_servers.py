@@ -140,6 +140,7 @@ def test_server_killed_under_a_call_that_waits_is_unavailable_at_once(hosts, run
 
 
 @pytest.mark.parametrize("what", WAITS)
+@pytest.mark.slow
 def test_server_that_stops_is_unavailable_when_the_deadline_has_passed(hosts, run_thread, sent, monkeypatch, what):
     monkeypatch.setattr(client, "ANSWER_SECONDS", 2.0)
     process = hosts.start(2.0)
@@ -177,6 +178,7 @@ READS = {"num_accumulated": lambda acc: acc.num_accumulated(), "global_step": la
 
 
 @pytest.mark.parametrize("what", [*CHANGES, *READS])
+@pytest.mark.slow
 def test_outcome_of_a_change_without_an_answer_is_not_known(hosts, monkeypatch, what):
     monkeypatch.setattr(client, "ANSWER_SECONDS", 2.0)
     process = hosts.start(2.0)
@@ -188,6 +190,7 @@ def test_outcome_of_a_change_without_an_answer_is_not_known(hosts, monkeypatch, 
     assert error.value.outcome_known is (what in READS)
 
 
+@pytest.mark.slow
 def test_server_that_is_only_busy_is_waited_for(hosts, run_thread, monkeypatch):
     monkeypatch.setattr(client, "ANSWER_SECONDS", 1.5)
     hosts.start(0.5)  # it says three times as often as it must that it is there, also on a busy machine
@@ -258,6 +261,7 @@ def test_client_that_can_open_no_more_files_is_told_so_and_its_session_goes_on(h
         assert acc.take_grad(2, timeout=TIMEOUT).num_gradients == 2
 
 
+@pytest.mark.slow
 def test_server_that_can_open_no_more_files_ends_no_session(hosts, run_thread, monkeypatch):
     monkeypatch.setattr(client, "ANSWER_SECONDS", 2.0)
     process = hosts.start(2.0)

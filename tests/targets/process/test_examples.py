@@ -10,6 +10,8 @@ import pytest
 
 from tests.support import STRICT_PYTHON
 
+pytestmark = pytest.mark.slow
+
 EXAMPLES = Path(__file__).parents[3] / "examples"
 
 

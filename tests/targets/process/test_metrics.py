@@ -124,6 +124,7 @@ def test_serve_tells_its_metrics_over_http(tmp_path):
 
 
 @pytest.mark.parametrize("where", ["http", "70000", "localhost:", "-1", "²"])
+@pytest.mark.slow
 def test_serve_refuses_what_is_no_port(tmp_path, where):
     with serve(tmp_path / "server", f"--metrics={where}") as process:
         assert process.wait(TIMEOUT) == 2
@@ -168,6 +169,7 @@ def _is_ended(connection):
 
 
 @pytest.mark.parametrize("client", [None, _write_slowly], ids=["silent", "slow"])
+@pytest.mark.slow
 def test_idle_connections_to_the_metrics_take_little_and_are_closed(server, monkeypatch, client):
     from gradquorum.cli import metrics_port
 

@@ -191,6 +191,7 @@ def test_h3_nonsense_10_000_times_harms_neither_the_server_nor_others(host):
     attack(host, 10_000, seed=2)
 
 
+@pytest.mark.slow
 def test_h5_silent_clients_stop_nobody_and_are_dropped(host):
     pid, address = host
     bystander = Bystander(address)
@@ -213,6 +214,7 @@ SHAPES = [None, (), (1,) * 63, (1,) * 64, *itertools.product(SIZES), *itertools.
 
 @pytest.mark.parametrize("shape", [None, (None, 2)], ids=["any shape", "declared"])
 @pytest.mark.parametrize("kind", [gq.SparseConditionalAccumulator, gq.ConditionalAccumulator])
+@pytest.mark.slow
 def test_h3_whatever_sizes_a_client_claims_the_round_can_be_taken(server, name, kind, shape):
     acc = kind("float32", shape, name, target=server.address)
     num_taken = 0

@@ -1,0 +1,90 @@
+"""The tiers leave out repetitions only: CI keeps every test on each of its targets."""
+
+import pytest
+
+from tests import tiers
+
+MATRIX = """
+import pytest
+
+@pytest.fixture(params=["local", "process", "ray"])
+def target(request): ...
+
+@pytest.fixture(params=["reference", "native"])
+def engine(request): ...
+
+@pytest.mark.parametrize("n", range(5))
+def test_policy(target, engine, n): ...
+
+@pytest.mark.arithmetic
+@pytest.mark.parametrize("n", range(5))
+def test_sum(target, engine, n): ...
+
+@pytest.mark.parametrize("n", [1, pytest.param(2, marks=pytest.mark.slow), pytest.param(3, marks=pytest.mark.soak)])
+def test_loop(n, repeats):
+    print("count", repeats(1000))
+"""
+
+
+@pytest.fixture
+def suite(pytester, monkeypatch):
+    monkeypatch.setattr(tiers, "DEFAULT_ENGINE", "native")
+    markers = ["arithmetic", "quick", "ray", "reference", "slow", "soak", "timeout"]
+    pytester.makeini("[pytest]\nmarkers =\n" + "".join(f"    {name}\n" for name in markers))
+    pytester.makepyfile(test_matrix=MATRIX)
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    return pytester
+
+
+def run(suite, *arguments):
+    return suite.runpytest_inprocess(*arguments, plugins=[tiers])
+
+
+def collect(suite, *arguments):
+    result = run(suite, "--collect-only", "-q", *arguments)
+    return [line.partition("::")[2] for line in result.outlines if "::" in line]
+
+
+def count(cases, start):
+    return sum(case.startswith(start) for case in cases)
+
+
+@pytest.mark.parametrize(
+    ("tier", "expected"),
+    [
+        ("quick", {"local-native": 5, "local-reference": 0, "process-native": 1, "process-reference": 0, "ray": 0}),
+        ("ci", {"local-native": 5, "local-reference": 1, "process-native": 1, "process-reference": 0, "ray": 1}),
+        ("soak", {"local-native": 5, "local-reference": 5, "process-native": 5, "process-reference": 5, "ray": 5}),
+    ],
+)
+def test_tier_has_its_share_of_the_matrix(suite, tier, expected):
+    cases = collect(suite, "--tier", tier)
+    assert {place: count(cases, f"test_policy[{place}") for place in expected} == expected
+    assert count(cases, "test_sum[local-reference") == 5
+    assert count(cases, "test_loop") == tiers.TIERS.index(tier) + 1
+
+
+def test_later_stages_run_exactly_what_the_quick_tier_left(suite):
+    stages = (
+        collect(suite) + collect(suite, "--slow", "-m", "not quick and not ray") + collect(suite, "--slow", "-mray")
+    )
+    assert sorted(stages) == sorted(collect(suite, "--tier", "ci"))
+
+
+@pytest.mark.parametrize(("tier", "expected"), [("quick", 100), ("ci", 100), ("soak", 1000)])
+def test_loops_have_their_full_count_in_the_soak_tier(suite, tier, expected):
+    run(suite, "--tier", tier, "-s", "-k", "test_loop").stdout.fnmatch_lines([f"*count {expected}"])
+
+
+def test_function_that_ci_would_lose_on_a_target_stops_the_collection(suite):
+    suite.makepyfile(
+        test_lost="""
+        import pytest
+
+        @pytest.mark.parametrize("target", ["local", pytest.param("process", marks=pytest.mark.soak)])
+        def test_lost(target): ...
+        """
+    )
+    result = run(suite, "--collect-only")
+    assert result.ret == pytest.ExitCode.USAGE_ERROR
+    result.stderr.fnmatch_lines(["*only --tier soak runs test_lost.py::test_lost on process.*"])

@@ -1,0 +1,135 @@
+"""Pytest plugin that sorts every test case into one of three tiers.
+
+    quick   `make test`
+    ci      `make test-all`: cases marked `slow`, `frameworks` or `ray`
+    soak    `make soak`: cases marked `soak`, and the rest of the matrix of targets and engines
+
+`--tier NAME` runs that tier and those before it. A test that takes `target` runs before the soak tier like this:
+
+    local, default engine     every case
+    local, reference engine   every case if the test is marked `arithmetic`, else one case, in the ci tier
+    a server, Ray             one case, on the default engine
+"""
+
+import collections
+import zlib
+
+import pytest
+
+from tests.support import available_engines
+
+TIERS = QUICK, CI, SOAK = ("quick", "ci", "soak")
+DEFAULT_ENGINE = available_engines()[-1]
+FRAMEWORK_FOLDERS = {"jax", "tensorflow", "torch"}
+
+IN_PROCESS = {"round_of", "GatedMerges", "reducer_class", "clock", "growth", "_fail_allocation_after"}
+"""Helpers that look into the process of a round, or stop its merges or its clock. None of them reaches an actor."""
+
+
+def _param(case, name, default):
+    return case.callspec.params.get(name, default) if hasattr(case, "callspec") else default
+
+
+def _is_marked(case, *names):
+    return any(case.get_closest_marker(name) for name in names)
+
+
+def _is_on_reference(case):
+    """Whether the case uses the reference engine although there is a native one."""
+    return _param(case, "engine", DEFAULT_ENGINE) != DEFAULT_ENGINE
+
+
+def target_of(case):
+    """Return the name of the target that a case is parametrized with, or None."""
+    return _param(case, "target", None)
+
+
+def _function_on_target(case):
+    return f"{case.nodeid.partition('[')[0]} on {target_of(case) or 'no target'}"
+
+
+def _is_not_for_ray(case):
+    """Whether a case on Ray is impossible, or adds nothing to the other targets. No tier has these."""
+    if target_of(case) != "ray":
+        return False
+    if case.path.parent.name == "parity" or _is_marked(case, SOAK):
+        return True  # thousands of calls
+    if _is_on_reference(case) or _param(case, "other", DEFAULT_ENGINE) != DEFAULT_ENGINE:
+        return True
+    return bool(IN_PROCESS & {*case.function.__code__.co_names, *case.fixturenames})
+
+
+def _one_of_each(cases):
+    """Pick one case for each function and target: by checksum, so every process picks the same, but not the first."""
+    groups = collections.defaultdict(list)
+    for case in cases:
+        groups[_function_on_target(case)].append(case)
+    return [group[zlib.crc32(name.encode()) % len(group)] for name, group in groups.items()]
+
+
+def assign_tiers(cases):
+    """Return the tier of each case."""
+    tiers = dict.fromkeys(cases, SOAK)
+    whole, remote, reference = [], [], []
+    for case in cases:
+        target = target_of(case)
+        if _is_marked(case, SOAK):
+            continue
+        if target not in (None, "local"):
+            if not _is_on_reference(case):
+                remote.append(case)
+        elif target and _is_on_reference(case) and not _is_marked(case, "arithmetic"):
+            reference.append(case)
+        else:
+            whole.append(case)
+    for case in whole + _one_of_each(remote):
+        tiers[case] = CI if _is_marked(case, "slow", "frameworks", "ray") else QUICK
+    for case in _one_of_each(reference):
+        tiers[case] = CI
+    return tiers
+
+
+def missing_from_ci(tiers):
+    """Return the functions that only the soak tier would run on one of their targets."""
+    in_ci = {_function_on_target(case) for case, tier in tiers.items() if tier != SOAK}
+    return sorted({_function_on_target(case) for case in tiers} - in_ci)
+
+
+def pytest_addoption(parser):
+    parser.addoption("--tier", choices=TIERS, default=QUICK, help="run this tier of tests and those before it")
+    parser.addoption("--slow", action="store_const", dest="tier", const=CI, default=QUICK, help="short for --tier ci")
+
+
+@pytest.hookimpl(tryfirst=True)  # before -m looks at the marks
+def pytest_collection_modifyitems(config, items):
+    items[:] = [case for case in items if not _is_not_for_ray(case)]
+    for case in items:
+        if target_of(case) == "ray":
+            case.add_marker("ray")
+        if case.path.parent.name in FRAMEWORK_FOLDERS:
+            case.add_marker("frameworks")
+        if _is_on_reference(case):
+            case.add_marker("reference")
+
+    tiers, last = assign_tiers(items), config.getoption("tier")
+    if last != SOAK and (missing := missing_from_ci(tiers)):
+        raise pytest.UsageError(
+            f"only --tier soak runs {', '.join(missing)}. Each test needs a case without the mark `soak` on each target"
+        )
+    for case, tier in tiers.items():
+        if tier == QUICK:
+            case.add_marker(QUICK)
+        elif not _is_marked(case, "timeout", "ray"):
+            case.add_marker(pytest.mark.timeout(600))
+
+    wanted = TIERS[: TIERS.index(last) + 1]
+    config.hook.pytest_deselected(items=[case for case in items if tiers[case] not in wanted])
+    items[:] = [case for case in items if tiers[case] in wanted]
+
+
+@pytest.fixture
+def repeats(request):
+    """A function from the full count of a loop to the count for this run: a tenth, except with `--tier soak`."""
+    if target_of(request.node) == "ray":
+        return lambda count: max(count // 20, 10)  # every call goes to an actor
+    return lambda count: count if request.config.getoption("tier") == SOAK else max(count // 10, 1)
