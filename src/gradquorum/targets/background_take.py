@@ -14,7 +14,7 @@ from gradquorum.targets.futures import LongWait, log_waiting
 
 T = TypeVar("T")
 
-_LOOK_SECONDS = 5.0
+_POLL_SECONDS = 5.0
 """How often a take looks whether anybody can still wait for it."""
 
 Finish = Callable[[Ticket, T | None, BaseException | None], None]
@@ -64,7 +64,7 @@ class BackgroundTake(Generic[T]):
             background.cancel(self._timer)
 
     def _watch(self, deadline: Deadline) -> None:
-        look_at = float("inf") if self.is_orphan is None else monotonic() + _LOOK_SECONDS
+        look_at = float("inf") if self.is_orphan is None else monotonic() + _POLL_SECONDS
         self._timer = background.call_at(min(deadline.at, self._wait.log_at, look_at), lambda: self._on_time(deadline))
         if self.ticket is None:  # it ended meanwhile, before there was a timer to cancel
             background.cancel(self._timer)

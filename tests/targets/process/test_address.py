@@ -249,7 +249,7 @@ def test_files_of_a_server_do_not_grow_old(tmp_path):
     with gq.Server(tmp_path / "server") as server:
         for path in tmp_path.iterdir():
             os.utime(path, (0, 0))
-        server._service._place.refresh()
+        server._service._address.refresh()
         assert all(path.stat().st_mtime for path in tmp_path.iterdir())
 
 

@@ -14,7 +14,7 @@ from gradquorum.targets.process.client import session as client
 from gradquorum.targets.process.client.apply import Sender
 from gradquorum.targets.process.protocol import channel
 from gradquorum.targets.process.protocol import state as states
-from gradquorum.targets.process.server.budget import Room
+from gradquorum.targets.process.server.budget import MemoryBudget
 from gradquorum.targets.process.server.service import Service
 from tests.support import TIMEOUT, accept, num_blocked, wait_until
 from tests.targets.process.rows import ROWS, sparse
@@ -44,7 +44,7 @@ def test_max_bytes_of_a_server_refuses_what_does_not_fit_and_loses_nothing(tmp_p
 
 def test_max_bytes_of_a_server_may_be_any_integer_and_no_other_number():
     with gq.Server(max_bytes=np.int64(100)) as server:
-        assert server._service.room.max_bytes == 100
+        assert server._service.budget.max_bytes == 100
     with pytest.raises(gq.InvalidDTypeError, match="max_bytes: expected an integer, got 1000000000"):
         gq.Server(max_bytes=1e9)
 
@@ -110,7 +110,9 @@ def test_gradient_that_comes_while_memory_is_counted_counts_once(server, monkeyp
 )
 def test_gradient_that_cannot_wait_for_rounds_on_their_way_is_refused_at_once(tmp_path, monkeypatch, num_rows, error):
     looks = []
-    monkeypatch.setattr(Service, "settling_since", property(lambda service: looks.append(1) or len(looks) // 20 * 1e99))
+    monkeypatch.setattr(
+        Service, "retractable_since", property(lambda service: looks.append(1) or len(looks) // 20 * 1e99)
+    )
     rows = np.ones((20_000, 4), np.float32)
     with gq.Server(tmp_path / "server", max_bytes=300_000) as server:
         acc = sparse(server.address, on_full="block", compact=False)
@@ -128,7 +130,7 @@ def test_apply_waits_for_room_that_a_take_of_another_round_makes(tmp_path, run_t
         take = run_thread(empty.take_grad, 1)
         wait_until(lambda: server._service.rounds._rounds["empty"].round._queue, "a waiting take")
         call = run_thread(empty.apply_grad, np.arange(20_000), rows, timeout=TIMEOUT)
-        wait_until(lambda: server._service.room.wanting, "an apply that waits")
+        wait_until(lambda: server._service.budget.waiting, "an apply that waits")
         full.take_grad(1)
         assert call.result()
         assert take.result().num_gradients == 1
@@ -165,7 +167,7 @@ def test_many_applies_that_wait_for_room_cost_little_more_than_one(tmp_path, mon
         acc = sparse(server.address, on_full="block")
         accept(acc, np.arange(20_000), rows)
         calls = [run_thread(acc.apply_grad, np.arange(20_000), rows, local_step=None) for _ in range(12)]
-        wait_until(lambda: len(server._service.room.wanting) == 12, "applies that wait")
+        wait_until(lambda: len(server._service.budget.waiting) == 12, "applies that wait")
         monkeypatch.setattr(Service, "recall", lambda service: looks.append(1) or recall(service))
         began = time.monotonic()
         time.sleep(0.5)
@@ -184,7 +186,7 @@ def test_close_cancels_an_apply_that_waits_for_room_in_the_server(tmp_path, run_
         acc = sparse(server.address, on_full="block")
         accept(acc, np.arange(20_000), rows)
         call = run_thread(acc.apply_grad, np.arange(20_000), rows, local_step=None)
-        wait_until(lambda: server._service.room.wanting, "an apply that waits")
+        wait_until(lambda: server._service.budget.waiting, "an apply that waits")
         (acc if closed == "handle" else server).close()
         assert isinstance(call.error(), gq.CancelledError)
 
@@ -194,10 +196,10 @@ def test_ctrl_c_of_an_apply_that_waits_for_room_in_the_server_leaves_nothing_tha
         service, acc = server._service, sparse(server.address, on_full="block")
         accept(acc, np.arange(1000), ROWS)
         service.recall()
-        service.room.max_bytes = service.held_bytes
+        service.budget.max_bytes = service.held_bytes
 
         def interrupt():
-            wait_until(lambda: service.room.wanting, "an apply that waits")
+            wait_until(lambda: service.budget.waiting, "an apply that waits")
             os.kill(os.getpid(), signal.SIGINT)
 
         call = run_thread(interrupt)
@@ -205,7 +207,7 @@ def test_ctrl_c_of_an_apply_that_waits_for_room_in_the_server_leaves_nothing_tha
             acc.apply_grad([0], ROWS[:1], local_step=None)
         call.result()
         assert acc.take_grad(1).num_gradients == 1
-        wait_until(lambda: not service.room.wanting, "the end of the wait")
+        wait_until(lambda: not service.budget.waiting, "the end of the wait")
         accept(acc, [0], ROWS[:1], timeout=TIMEOUT)  # there is room
         assert acc.num_accumulated() == 1
 
@@ -309,7 +311,7 @@ def test_apply_is_not_refused_because_a_taken_round_becomes_final_while_it_looks
             held = held_bytes.fget(service)
             looks.append(held)
             if len(looks) == 3:  # the last one before the verdict
-                wait_until(lambda: service.settling_since == float("inf"), "a round that is final")
+                wait_until(lambda: service.retractable_since == float("inf"), "a round that is final")
             return held
 
         accept(acc, np.arange(20_000), rows)
@@ -320,7 +322,7 @@ def test_apply_is_not_refused_because_a_taken_round_becomes_final_while_it_looks
 
 
 def test_apply_that_does_not_wait_for_takes_is_refused_although_others_go_on_taking(tmp_path, monkeypatch, run_thread):
-    monkeypatch.setattr(Service, "settling_since", property(lambda service: time.monotonic() - 0.1))
+    monkeypatch.setattr(Service, "retractable_since", property(lambda service: time.monotonic() - 0.1))
     rows = np.ones((20_000, 4), np.float32)
     with gq.Server(tmp_path / "server", max_bytes=800_000) as server:
         acc = sparse(server.address)
@@ -329,7 +331,7 @@ def test_apply_that_does_not_wait_for_takes_is_refused_although_others_go_on_tak
 
 
 def test_apply_is_not_refused_because_another_one_is_cut_off_while_it_looks_for_room(tmp_path, monkeypatch, run_thread):
-    rows, expects_gradients = np.ones((19_000, 4), np.float32), Room._expects_gradients
+    rows, expects_gradients = np.ones((19_000, 4), np.float32), MemoryBudget._expects_gradients
     with gq.Server(tmp_path / "server", max_bytes=1_200_000) as server:
         service, acc = server._service, sparse(server.address, on_full="block")
         accept(acc, np.arange(19_000), rows)
@@ -344,7 +346,7 @@ def test_apply_is_not_refused_because_another_one_is_cut_off_while_it_looks_for_
             wait_until(lambda: service.held_bytes < held, "the end of the other one")
             return expects_gradients(self, room)
 
-        monkeypatch.setattr(Room, "_expects_gradients", look_late)
+        monkeypatch.setattr(MemoryBudget, "_expects_gradients", look_late)
         accept(acc, np.arange(19_000), rows)
         assert take.result().num_gradients == 2
 
@@ -387,7 +389,7 @@ def test_memory_of_a_taken_round_is_free_soon_although_its_taker_goes_on_asking(
         accept(acc, [0], ROWS[:1])
         acc.take_grad(1)
         wait_until(
-            lambda: acc.num_accumulated() == 0 and server._service.settling_since == float("inf"),
+            lambda: acc.num_accumulated() == 0 and server._service.retractable_since == float("inf"),
             "a round that is final",
         )
 
@@ -411,7 +413,7 @@ def test_apply_that_waits_for_its_server_and_then_for_its_round_has_one_timeout(
     with gq.Server() as server:
         acc = sparse(server.address, on_full="block", max_bytes=481_000, compact=False, engine="reference")
         accept(acc, np.arange(20_000), rows)
-        monkeypatch.setattr(Room, "wait", wait_until_it_is_late)
+        monkeypatch.setattr(MemoryBudget, "wait", wait_until_it_is_late)
         began = time.monotonic()
         with pytest.raises(gq.DeadlineExceededError):
             acc.apply_grad(np.arange(size), rows[:size], local_step=None, timeout=20.0)

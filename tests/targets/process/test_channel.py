@@ -159,7 +159,7 @@ WAITS = {
     "message": "channel.receive()",
     "rest of a message": "there.send(bytes(2)); channel.receive()",
     "descriptor": "channel.receive_descriptor()",
-    "key": "channel.show_key(b'key')",
+    "key": "channel.authenticate(b'key')",
     "room": "channel.send(bytes(1 << 22))",
 }
 
@@ -220,7 +220,7 @@ WRITES = {
     "message": "channel.send(b'')",
     "at-once": "assert not channel.send_at_once(b'')",
     "later": "channel.sender(b'')()",
-    "key": "channel.demand_key(b'key')",
+    "key": "channel.challenge(b'key')",
 }
 
 
@@ -259,7 +259,7 @@ def test_only_who_knows_the_key_gets_through(pair, key):
 
     def demand():
         try:
-            server.demand_key(b"right")
+            server.challenge(b"right")
         except BrokenChannel as error:
             errors.append(error)
             server.shut_down()
@@ -267,10 +267,10 @@ def test_only_who_knows_the_key_gets_through(pair, key):
     thread = threading.Thread(target=demand)
     thread.start()
     if key == b"right":
-        client.show_key(key)
+        client.authenticate(key)
     else:
         with pytest.raises(BrokenChannel, match="key"):
-            client.show_key(key)
+            client.authenticate(key)
     thread.join()
     assert bool(errors) is (key != b"right")
 

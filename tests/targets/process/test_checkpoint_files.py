@@ -17,8 +17,7 @@ import pytest
 import gradquorum as gq
 from gradquorum.core.checkpoint.files import read_checkpoint, read_spec
 from gradquorum.targets import checkpoint_folder
-from gradquorum.targets.process.server import checkpoints
-from gradquorum.targets.process.server import handlers as requests
+from gradquorum.targets.process.server import checkpoints, handlers
 from gradquorum.targets.process.server.registry import HostedRound
 from tests.support import STRICT_PYTHON, TIMEOUT, accept, apply, assert_rows, wait_until
 from tests.targets.process.keeping import LATE, after_a_crash_now, files, serving, sparse
@@ -124,18 +123,18 @@ def test_folder_is_free_when_its_server_is_closed_although_a_child_has_not_close
 FORK = """
 import os, sys
 import gradquorum as gq
-from gradquorum.targets.process.server.registry import Rounds
-restore, ends = Rounds.restore_all, os.pipe()
+from gradquorum.targets.process.server.registry import RoundRegistry
+restore, ends = RoundRegistry.restore_all, os.pipe()
 def forking(rounds):
     global child
-    Rounds.restore_all = restore
+    RoundRegistry.restore_all = restore
     child = os.fork()
     if child == 0:
         os.close(ends[1])
         os.read(ends[0], 1)
         os._exit(0)
     restore(rounds)
-Rounds.restore_all = forking
+RoundRegistry.restore_all = forking
 gq.Server(checkpoint=sys.argv[1]).close()
 gq.Server(checkpoint=sys.argv[1]).close()  # while the child lives
 os.close(ends[1])
@@ -267,7 +266,7 @@ def test_state_of_a_round_that_cannot_be_saved_is_returned_all_the_same(folder, 
 
 
 def test_state_whose_client_is_found_dead_as_it_is_packed_leaves_no_memory(folder, monkeypatch):
-    def pack_and_lose(*arguments, original=requests.pack):
+    def pack_and_lose(*arguments, original=handlers.pack):
         packed = original(*arguments)
         for session in server._service._sessions.values():
             session.end()
@@ -280,7 +279,7 @@ def test_state_whose_client_is_found_dead_as_it_is_packed_leaves_no_memory(folde
     before = num_memories()  # of earlier tests
     with serving(folder, every=0) as server:
         acc = sparse(server)
-        monkeypatch.setattr(requests, "pack", pack_and_lose)
+        monkeypatch.setattr(handlers, "pack", pack_and_lose)
         with contextlib.suppress(gq.ClosedError):  # nobody hears what comes now
             acc.state_dict()
         wait_until(lambda: num_memories() <= before, "the memory to be gone")

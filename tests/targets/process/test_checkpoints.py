@@ -19,7 +19,7 @@ def test_rounds_are_restored_when_the_server_starts(folder):
         accept(sparse(server), [2], [1.0])
         accept(sparse(server, "other"), [2], [1.0])
     with serving(folder) as server:
-        assert [hosted.round.num_accumulated(hosted.keeper) for hosted in server._service.rounds.all()] == [1, 1]
+        assert [hosted.round.num_accumulated(hosted.own_handle) for hosted in server._service.rounds.all()] == [1, 1]
         assert_rows(gq.attach("emb", server.address).take_grad(1), [2], [1.0])  # nobody brings a spec
 
 

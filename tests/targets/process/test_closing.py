@@ -17,7 +17,7 @@ from gradquorum.targets.process.client.target import ProcessTarget
 from gradquorum.targets.process.protocol import address as addresses
 from gradquorum.targets.process.protocol.channel import BrokenChannel, Channel
 from gradquorum.targets.process.server.sessions import Session
-from gradquorum.targets.process.server.take import Taking
+from gradquorum.targets.process.server.take import ServerTake
 from tests.support import TIMEOUT, accept, cut_off, servers, wait_for_waiters, wait_until
 from tests.targets.process.leftovers import descriptors
 
@@ -64,7 +64,7 @@ def test_close_cancels_all_takes_also_one_that_waits_behind_a_larger_one(tmp_pat
 
 
 def test_state_after_a_take_by_a_coroutine_is_without_its_round(closing, monkeypatch):
-    acknowledge = Taking.acknowledge
+    acknowledge = ServerTake.acknowledge
 
     def late(self):
         time.sleep(0.1)
@@ -76,13 +76,13 @@ def test_state_after_a_take_by_a_coroutine_is_without_its_round(closing, monkeyp
 
     acc = sparse(closing.address)
     accept(acc, [0], ROW)
-    monkeypatch.setattr(Taking, "acknowledge", late)
+    monkeypatch.setattr(ServerTake, "acknowledge", late)
     restored = gq.SparseConditionalAccumulator("float32", (None, 4))
     restored.load_state_dict(asyncio.run(take_and_look()))
     assert (restored.num_undelivered, restored.global_step) == (0, 1)
 
 
-STEPS = [("_place", "remove"), ("rounds", "close_all")]
+STEPS = [("_address", "remove"), ("rounds", "close_all")]
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
@@ -137,15 +137,15 @@ def test_take_does_not_wait_for_ever_behind_one_whose_event_loop_was_closed(clos
 
 
 def test_client_that_is_about_to_say_hello_while_the_server_closes_is_told(closing, run_thread, monkeypatch):
-    show_key = Channel.show_key
+    authenticate = Channel.authenticate
 
     def closing_first(channel, key):
         wait_until(lambda: closing._service._links, "a connection")
         run_thread(closing.close)
         wait_until(lambda: closing._service.closing, "a server that closes")
-        show_key(channel, key)
+        authenticate(channel, key)
 
-    monkeypatch.setattr(Channel, "show_key", closing_first)
+    monkeypatch.setattr(Channel, "authenticate", closing_first)
     with pytest.raises(gq.ClosedError, match="server has been closed"):
         Client(closing.address)
 

@@ -9,7 +9,7 @@ import pytest
 import gradquorum as gq
 from gradquorum.targets.process.client import session as client
 from gradquorum.targets.process.protocol import channel
-from gradquorum.targets.process.server.registry import Rounds
+from gradquorum.targets.process.server.registry import RoundRegistry
 from tests.support import TIMEOUT, accept, wait_for_waiters, wait_until
 from tests.targets.process import children
 from tests.targets.process.rows import ROWS, sparse
@@ -158,14 +158,14 @@ def test_apply_judged_while_its_process_is_found_dead_does_not_bring_the_worker_
         steps = []
 
         def judging_around(name):
-            step = getattr(Rounds, name)
+            step = getattr(RoundRegistry, name)
 
             def stepping(*arguments):
                 for call in (judge, lambda: step(*arguments), judge):
                     call()
                 steps.append(name)
 
-            monkeypatch.setattr(Rounds, name, stepping)
+            monkeypatch.setattr(RoundRegistry, name, stepping)
 
         def judge():
             with contextlib.suppress(gq.ClosedError):

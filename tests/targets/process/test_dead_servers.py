@@ -51,14 +51,14 @@ def hosts(tmp_path):
 
 def drop_first(monkeypatch, count):
     """Make servers of this process drop that many connections before their key is proven, as slow ones are."""
-    demand_key, drops = channel.Channel.demand_key, iter(range(count))
+    challenge, drops = channel.Channel.challenge, iter(range(count))
 
     def demand_or_drop(self, key):
         if next(drops, None) is not None:
             raise channel.BrokenChannel("too slow")
-        demand_key(self, key)
+        challenge(self, key)
 
-    monkeypatch.setattr(channel.Channel, "demand_key", demand_or_drop)
+    monkeypatch.setattr(channel.Channel, "challenge", demand_or_drop)
 
 
 def test_client_too_slow_to_prove_its_key_tries_again(monkeypatch):

@@ -70,14 +70,14 @@ import os, signal, sys, threading
 import gradquorum as gq
 from gradquorum.targets.process.protocol.channel import Channel
 
-connecting, forked, show_key = threading.Event(), threading.Event(), Channel.show_key
+connecting, forked, authenticate = threading.Event(), threading.Event(), Channel.authenticate
 
 def show_key_later(channel, key):
     connecting.set()
     assert forked.wait(60)
-    show_key(channel, key)
+    authenticate(channel, key)
 
-Channel.show_key = show_key_later
+Channel.authenticate = show_key_later
 thread = threading.Thread(target=lambda: gq.attach("emb", sys.argv[1]).apply_grad([0], [[1.0]], worker="w"))
 thread.start()
 assert connecting.wait(60)

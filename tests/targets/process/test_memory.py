@@ -21,7 +21,7 @@ if sys.platform == "linux":
 
     from gradquorum.targets.process.protocol.layout import LEND_FROM_BYTES, num_bytes_of, write, write_file
     from gradquorum.targets.process.protocol.memory import SharedMemory, as_bytes, make_memory
-    from gradquorum.targets.process.server.buffers import Blocks
+    from gradquorum.targets.process.server.buffers import BufferPool
 
 
 @pytest.fixture(params=["as it is", "as conda's"])
@@ -128,7 +128,7 @@ def test_failed_mapping_leaves_no_descriptor(monkeypatch):
 
 
 def test_small_block_is_free_with_the_answer_and_never_in_use():
-    blocks = Blocks()
+    blocks = BufferPool()
     number = blocks.add(mmap.mmap(-1, LEND_FROM_BYTES - 1))
     memory = blocks.read(number)
     assert (blocks.num_in_use, blocks.lent_bytes) == (0, 0)
@@ -146,7 +146,7 @@ def test_small_block_is_free_with_the_answer_and_never_in_use():
 
 
 def test_small_block_that_was_dropped_is_no_more():
-    blocks = Blocks()
+    blocks = BufferPool()
     number = blocks.add(mmap.mmap(-1, 4096))
     blocks.drop([number, 99])
     with pytest.raises(ValueError):
@@ -154,7 +154,7 @@ def test_small_block_that_was_dropped_is_no_more():
 
 
 def test_block_is_free_once_nothing_reads_it():
-    blocks = Blocks()
+    blocks = BufferPool()
     number = blocks.add(mmap.mmap(-1, LEND_FROM_BYTES))
     view = blocks.read(number)[64:128].view(np.float32).reshape(4, 4)
     gc.collect()
@@ -169,7 +169,7 @@ def test_block_is_free_once_nothing_reads_it():
 
 
 def test_four_blocks_are_lent_at_first_and_one_more_for_each_sixteen_copies_up_to_eight():
-    blocks, lent, num_copied, copied_before = Blocks(), [], 0, []
+    blocks, lent, num_copied, copied_before = BufferPool(), [], 0, []
     for _ in range(200):
         memory = blocks.read(blocks.add(mmap.mmap(-1, LEND_FROM_BYTES)))
         if blocks.admit_loan():
@@ -186,7 +186,7 @@ def test_four_blocks_are_lent_at_first_and_one_more_for_each_sixteen_copies_up_t
 
 
 def test_block_in_use_can_be_neither_offered_again_nor_taken_back():
-    blocks = Blocks()
+    blocks = BufferPool()
     number = blocks.add(mmap.mmap(-1, LEND_FROM_BYTES))
     memory = blocks.read(number)
     for call in (blocks.read, blocks.take_back):
@@ -201,7 +201,7 @@ def test_block_in_use_can_be_neither_offered_again_nor_taken_back():
 
 
 def test_reclaimed_block_is_no_more_and_its_pages_are_gone():
-    blocks = Blocks()
+    blocks = BufferPool()
     descriptor = make_memory(LEND_FROM_BYTES)
     clients = map_shared(descriptor, LEND_FROM_BYTES)
     clients[0] = 7
@@ -223,7 +223,7 @@ def test_reclaimed_block_is_no_more_and_its_pages_are_gone():
 
 @pytest.mark.parametrize("num_bytes", [4096, LEND_FROM_BYTES])
 def test_recalled_block_is_no_more_unless_it_was_asked_for_or_is_read(num_bytes):
-    blocks = Blocks()
+    blocks = BufferPool()
     asked_for, read, free = (blocks.add(mmap.mmap(-1, num_bytes)) for _ in range(3))
     memory = blocks.read(free)
     del memory

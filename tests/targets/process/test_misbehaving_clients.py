@@ -58,7 +58,7 @@ def frame(message):
     return struct.pack("!i", len(message)) + message
 
 
-def show_key(sock, address):
+def authenticate(sock, address):
     """Show the key, and say hello."""
     key = Path(address + ".key").read_bytes()
     sock.setblocking(True)  # with a timeout it would not block, and the steps below fail before the server answers
@@ -98,12 +98,12 @@ def says_nothing(rng, sock):
 
 
 def knows_the_key_and_says_nonsense(rng, sock):
-    show_key(sock, sock.getpeername())
+    authenticate(sock, sock.getpeername())
     sock.sendall(frame(rng.randbytes(rng.randrange(0, 300))))
 
 
 def knows_the_key_and_is_too_long(rng, sock):
-    show_key(sock, sock.getpeername())
+    authenticate(sock, sock.getpeername())
     sock.sendall(struct.pack("!i", messages.MAX_MESSAGE_BYTES + 1) + rng.randbytes(1 << 16))
 
 
@@ -118,7 +118,7 @@ def knows_the_key_and_sends_odd_messages(rng, sock):
             return [None, rng.random(), rng.randbytes(rng.randrange(40)), "global_step"][kind - 2]
         return [anything(depth + 1) for _ in range(rng.randrange(4))]
 
-    show_key(sock, sock.getpeername())
+    authenticate(sock, sock.getpeername())
     for _ in range(rng.randrange(1, 5)):
         message = [rng.randrange(1, 19), *[anything() for _ in range(rng.randrange(10))]]
         sock.sendall(frame(msgspec.msgpack.encode(message)))
@@ -224,7 +224,7 @@ def test_h3_whatever_sizes_a_client_claims_the_round_can_be_taken(server, name, 
             inline, parts = np.arange(first, 32).tobytes(), (messages.Part(num_rows, claimed),)
             requests.append(messages.Apply(0, None, inline, parts, None, None, None, 1.0, None))
         with connect(server.address) as sock, contextlib.suppress(ConnectionResetError):
-            show_key(sock, server.address)
+            authenticate(sock, server.address)
             sock.sendall(b"".join(frame(encode(request)) for request in requests))
             sock.shutdown(socket.SHUT_WR)
             while sock.recv(4096):
@@ -240,11 +240,11 @@ def test_client_that_does_not_read_holds_up_no_close(tmp_path, monkeypatch):
     monkeypatch.setattr("gradquorum.targets.process.server.service._CLOSE_SECONDS", 0.1)
     with gq.Server(tmp_path / "server") as server, connect(server.address) as sock:
         take = gq.SparseConditionalAccumulator("float32", target=server.address).submit_take(1)
-        show_key(sock, server.address)
+        authenticate(sock, server.address)
         sock.settimeout(0.5)
         with contextlib.suppress(TimeoutError):  # the server cannot send, and so reads no more
             while True:
-                sock.sendall(frame(encode(messages.Look())) * 1000)
+                sock.sendall(frame(encode(messages.GetOverviews())) * 1000)
         began = time.monotonic()
         server.close()
         assert time.monotonic() - began < ANSWER_SECONDS / 2
@@ -261,7 +261,7 @@ def test_messages_that_come_in_one_piece_are_answered_one_by_one(server):
         messages.Control(0, "NumAccumulated"),
     ]
     with connect(server.address) as sock, Connection(os.dup(sock.fileno())) as connection:
-        show_key(sock, server.address)
+        authenticate(sock, server.address)
         sock.sendall(b"".join(frame(encode(request)) for request in requests))
         answers = []
         while len(answers) < 4:
@@ -278,7 +278,7 @@ def test_second_take_before_the_first_is_acknowledged_breaks_the_connection_and_
     requests = [messages.Open(b"emb", None, create=False)]
     requests += [messages.Take(0, number, 1, 0.0, exact=False, announce=False) for number in (1, 2)]
     with connect(server.address) as sock, Connection(os.dup(sock.fileno())) as connection:
-        show_key(sock, server.address)
+        authenticate(sock, server.address)
         for request, answer in zip(requests, [messages.Opened, messages.Taken, None], strict=True):
             sock.sendall(frame(encode(request)))
             assert connection.poll(TIMEOUT)

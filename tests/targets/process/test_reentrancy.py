@@ -7,9 +7,8 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.targets.process.protocol.messages import Control
-from gradquorum.targets.process.server import checkpoints
-from gradquorum.targets.process.server import handlers as requests
-from gradquorum.targets.process.server.registry import Rounds
+from gradquorum.targets.process.server import checkpoints, handlers
+from gradquorum.targets.process.server.registry import RoundRegistry
 from tests.support import TIMEOUT, accept, wait_until
 from tests.targets.process.keeping import files
 
@@ -28,7 +27,7 @@ def acc(server):
 def in_its_thread(monkeypatch, acc, call):
     """Let the server's thread of a connection make a call under a lock, as a finalizer may; return what comes of it."""
     outcome = []
-    answer = requests.ANSWERS[Control]
+    answer = handlers.HANDLERS[Control]
 
     def answer_and_call(link, message):
         try:
@@ -39,7 +38,7 @@ def in_its_thread(monkeypatch, acc, call):
         return answer(link, message)
 
     with monkeypatch.context() as patch:
-        patch.setitem(requests.ANSWERS, Control, answer_and_call)
+        patch.setitem(handlers.HANDLERS, Control, answer_and_call)
         acc.num_accumulated()
     return outcome[0]
 
@@ -115,7 +114,7 @@ def test_close_of_a_hosted_handle_within_a_call_on_its_round_does_not_wait_for_o
 
 def test_close_of_a_hosted_handle_within_a_save_of_its_round_does_not_wait_for_that_save(folder, monkeypatch):
     pytest.importorskip("safetensors")
-    write, close, saving = checkpoints.write_checkpoint, Rounds.close, []
+    write, close, saving = checkpoints.write_checkpoint, RoundRegistry.close, []
 
     def write_and_close(*arguments, **options):
         saving.append(threading.get_ident())
@@ -128,7 +127,7 @@ def test_close_of_a_hosted_handle_within_a_save_of_its_round_does_not_wait_for_t
         return close(*arguments, **options)
 
     monkeypatch.setattr(checkpoints, "write_checkpoint", write_and_close)
-    monkeypatch.setattr(Rounds, "close", close_elsewhere)
+    monkeypatch.setattr(RoundRegistry, "close", close_elsewhere)
     with gq.Server(checkpoint=folder) as server:
         hosted = server.accumulator("float32", (2, 1), "emb")
         gq.attach("emb", server.address).publish(0)  # which saves

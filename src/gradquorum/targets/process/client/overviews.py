@@ -32,7 +32,7 @@ def look(address: str | os.PathLike[str]) -> dict[str, Overview]:
         UnavailableError: there is no server, or it does not know us.
         ClosedError: the server has been closed.
     """
-    answer = client_of(address).call(m.Look())
+    answer = client_of(address).call(m.GetOverviews())
     return {
         from_text(name): Overview._make([*numbers, tuple(map(from_worker, workers)), tuple(map(from_worker, missing))])
         for name, *numbers, workers, missing in map(astuple, answer.rounds)

@@ -28,7 +28,7 @@ from gradquorum.targets.process.protocol.reentrancy import check_outside
 _MAX_IDLE = 16
 _MAX_REPLY_BYTES = 1 << 30
 """A client believes its server."""
-_LOOK_UP_SECONDS = 0.5
+_POLL_SECONDS = 0.5
 """How often a wait in the main thread looks for signals that came just before it began."""
 _GIVE_UP_SECONDS = 1.0
 _clients: dict[str, Client] = {}
@@ -69,7 +69,7 @@ def connect_to(address: str | os.PathLike[str], authkey: bytes | None) -> str:
     before = known_key(path)
     know_key(path, authkey)
     try:
-        client_of(path).show_key()
+        client_of(path).authenticate()
     except BaseException:
         know_key(path, before)
         raise
@@ -130,12 +130,12 @@ class Client:
         while True:
             began = monotonic()
             try:
-                return self._shake_hands(token)
+                return self._handshake(token)
             except UnavailableError:
                 if monotonic() - began < AUTHENTICATE_SECONDS or monotonic() > until:
                     raise
 
-    def show_key(self) -> None:
+    def authenticate(self) -> None:
         """Open a connection with the key as it is known now; the session may have begun with another.
 
         Raises:
@@ -143,10 +143,10 @@ class Client:
         """
         self.check_in(Connection(self._connect(self._token)[0]))
 
-    def _shake_hands(self, token: bytes | None) -> tuple[Channel, bytes]:
+    def _handshake(self, token: bytes | None) -> tuple[Channel, bytes]:
         channel = Channel(dial(self.path), timeout=ANSWER_SECONDS)
         try:
-            channel.show_key(find_key(self.path))
+            channel.authenticate(find_key(self.path))
             channel.send(encode(m.Hello(m.VERSION, token)))
             welcome = FROM_SERVER.decode(channel.receive())
             if isinstance(welcome, m.Failure):
@@ -234,7 +234,7 @@ class Client:
             ClosedError: the server has been closed, or this is a forked child.
             UnavailableError: the server is gone.
             ResourceExhaustedError: this process can open no more files. The session goes on.
-            GradQuorumError: the call might wait for itself: see `reentry.py`.
+            GradQuorumError: the call might wait for itself: see `reentrancy.py`.
         """
         self.check()
         check_outside(self.path)
@@ -375,7 +375,7 @@ class Client:
     def _wait(self, channel: Channel, wait: LongWait, log: Callable[[LongWait], None]) -> None:
         """Wait until there is something to receive. A signal that comes just before a wait begins does not end it."""
         heard_at = monotonic()
-        most = _LOOK_UP_SECONDS if _in_main_thread() else ANSWER_SECONDS
+        most = _POLL_SECONDS if _in_main_thread() else ANSWER_SECONDS
         while not channel.readable(min(most, max(wait.log_at - monotonic(), 0.0))):
             if wait.is_due():
                 log(wait)

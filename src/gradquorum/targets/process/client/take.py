@@ -19,11 +19,11 @@ from gradquorum.targets.process.protocol.control import to_control
 T = TypeVar("T")
 
 _WITHDRAW_SECONDS = 30.0
-_LOOK_UP_SECONDS = 1.0
-_SETTLE_SECONDS = 1.0
+_POLL_SECONDS = 1.0
+_SYNC_SECONDS = 1.0
 
 
-class WaitingTake:
+class ThreadedTake:
     """A take that waits in a thread. Its outcome comes in that thread.
 
     Guarded by ``_lock``: ``_answered``.
@@ -148,7 +148,7 @@ class Handover(Generic[T]):
         self._arrived = arrived
         self._decided = SignalSafeEvent()
         self._accepted = False
-        self.job: WaitingTake | None = None
+        self.job: ThreadedTake | None = None
 
     def offer(self, connection: Connection, result: T) -> None:
         """Hand the result over, then give the connection back. In the take's thread.
@@ -158,7 +158,7 @@ class Handover(Generic[T]):
         """
         self._resolve((connection, result), None)
         del result
-        while not self._decided.wait(_LOOK_UP_SECONDS):
+        while not self._decided.wait(_POLL_SECONDS):
             if self._loop.is_closed():
                 break
         if self._accepted:
@@ -179,7 +179,7 @@ class Handover(Generic[T]):
         if not try_to_resolve(self._loop, self._arrived, result, error):
             self._decided.set()
 
-    def settle(self) -> bool:
+    def sync(self) -> bool:
         """Wait a moment until the server knows what has become of the result; False if that is not decided.
 
         A coroutine whose loop has been closed refuses it.
@@ -189,9 +189,9 @@ class Handover(Generic[T]):
         if not self._decided.is_open:
             if not self._loop.is_closed():
                 return False
-            if not self.job.withdraw(_SETTLE_SECONDS):
+            if not self.job.withdraw(_SYNC_SECONDS):
                 self.refuse()
-        self.job.done.wait(_SETTLE_SECONDS)
+        self.job.done.wait(_SYNC_SECONDS)
         return True  # or soon: nobody else is held up
 
     def accept(self) -> None:

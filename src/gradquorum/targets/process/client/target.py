@@ -28,7 +28,7 @@ from gradquorum.targets.interface import AbstractTarget
 from gradquorum.targets.process.client.apply import Sender
 from gradquorum.targets.process.client.connection import Connection
 from gradquorum.targets.process.client.session import Client, client_of
-from gradquorum.targets.process.client.take import Handover, WaitingTake
+from gradquorum.targets.process.client.take import Handover, ThreadedTake
 from gradquorum.targets.process.protocol import messages as m
 from gradquorum.targets.process.protocol.channel import BrokenChannel
 from gradquorum.targets.process.protocol.codec import encode
@@ -110,7 +110,7 @@ class ProcessTarget(AbstractTarget):
 
     def take(self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]) -> T:
         self._check_open()
-        self._settle()
+        self._sync_handovers()
         client = self._client
         connection = client.check_out()
         number = connection.begin_take()
@@ -229,7 +229,7 @@ class ProcessTarget(AbstractTarget):
         on_error: Callable[[BaseException], None],
         on_withdrawn: Callable[[], None] = lambda: None,
         is_orphan: Callable[[], bool] = lambda: False,
-    ) -> WaitingTake:
+    ) -> ThreadedTake:
         """Return a take that waits in a thread, once it is started.
 
         `on_result` gives the connection back. One of the three is called, in that thread.
@@ -244,12 +244,12 @@ class ProcessTarget(AbstractTarget):
 
         queue = functools.partial(self._queue, num_required, timeout, exact)
         wait = functools.partial(self._receive, num_required=num_required)
-        return WaitingTake(self._client, queue, wait, on_reply, on_error, on_withdrawn, is_orphan)
+        return ThreadedTake(self._client, queue, wait, on_reply, on_error, on_withdrawn, is_orphan)
 
     def _queue(self, num_required: int, timeout: float | None, exact: bool) -> Connection:
         """Put a take that nobody blocks on in the queue, and return the connection over which it is answered."""
         self._check_open()
-        self._settle()
+        self._sync_handovers()
         client = self._client
         connection = client.check_out()
         number = connection.begin_take()
@@ -264,17 +264,17 @@ class ProcessTarget(AbstractTarget):
             raise to_error(reply)
         return connection
 
-    def _settle(self) -> None:
+    def _sync_handovers(self) -> None:
         """Let the server know first what has become of the rounds that coroutines have taken or refused."""
         for handover in tuple(self._client.handovers):
-            if handover.settle():
+            if handover.sync():
                 self._client.handovers.discard(handover)
 
     # Everything else
 
     def control(self, operation: Operation[T]) -> T:
         if isinstance(operation, NumUndelivered):
-            self._settle()
+            self._sync_handovers()
         reply = self._client.call(to_control(self._handle, operation), outcome_known=not operation.mutates)
         return from_result(operation, reply)
 
@@ -298,12 +298,12 @@ class ProcessTarget(AbstractTarget):
 
     def state(self) -> dict[str, NDArray[Any]]:
         self._check_open()
-        self._settle()
+        self._sync_handovers()
         return receive_state(self._client, self._handle)
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         self._check_open()
-        self._settle()
+        self._sync_handovers()
         send_state(self._client, self._handle, self._sender, state)
 
     def close(self, for_all: bool) -> int:
@@ -321,7 +321,7 @@ class ProcessTarget(AbstractTarget):
         return count
 
     def _request_close(self, for_all: bool) -> int:
-        self._settle()
+        self._sync_handovers()
         with contextlib.suppress(UnavailableError, ClosedError):  # then it has been closed already
             return self._number(m.Close(self._handle, for_all))
         return 0

@@ -54,7 +54,7 @@ def _after_fork() -> None:
 os.register_at_fork(after_in_child=_after_fork)
 
 
-def is_of_program(error: BaseException) -> bool:
+def is_from_signal_handler(error: BaseException) -> bool:
     """Tell whether a signal handler raised this to limit the time of a call. That of a system call has a number."""
     return isinstance(error, TimeoutError) and error.errno is None
 
@@ -127,7 +127,7 @@ def _read_key(path: str) -> bytes:
             owner = os.fstat(file.fileno()).st_uid
             key = file.read(_MAX_KEY_BYTES)
     except OSError as error:
-        if is_of_program(error):
+        if is_from_signal_handler(error):
             raise
         if error.errno in (errno.EMFILE, errno.ENFILE):  # says nothing of the server
             raise no_descriptor("this process", error) from error
@@ -161,7 +161,7 @@ def dial(path: str) -> socket.socket:
     try:
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     except OSError as error:
-        if is_of_program(error):
+        if is_from_signal_handler(error):
             raise
         raise no_descriptor("this process", error) from error
     sockets.add(sock)
@@ -177,7 +177,7 @@ def dial(path: str) -> socket.socket:
             time.sleep(_REDIAL_SECONDS)
     except BaseException as error:
         sock.close()
-        if isinstance(error, OSError) and not is_of_program(error):
+        if isinstance(error, OSError) and not is_from_signal_handler(error):
             raise UnavailableError(f"no server at {path}: {error}{_start_one(path)}") from error
         raise
     return sock

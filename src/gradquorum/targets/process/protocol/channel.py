@@ -29,7 +29,7 @@ from typing import Any
 
 from gradquorum.core.errors import no_descriptor
 from gradquorum.core.system.clock import monotonic
-from gradquorum.targets.process.protocol.address import is_of_program, sockets
+from gradquorum.targets.process.protocol.address import is_from_signal_handler, sockets
 from gradquorum.targets.process.protocol.messages import MAX_MESSAGE_BYTES
 
 ANSWER_SECONDS = 30.0
@@ -55,7 +55,7 @@ class BrokenChannel(Exception):
     """The other side is gone, does not answer, or does not speak our language. Never leaves the package."""
 
 
-class _Words:
+class _HandshakeAdapter:
     """A channel, as the handshake of `multiprocessing.connection` uses a connection."""
 
     def __init__(self, channel: Channel) -> None:
@@ -266,7 +266,7 @@ class Channel:
         except OSError:
             return True
 
-    def demand_key(self, key: bytes) -> None:
+    def challenge(self, key: bytes) -> None:
         """Let the other side prove that it knows the key, then prove that we do.
 
         Raises:
@@ -274,12 +274,12 @@ class Channel:
         """
         self._prove(key, connection.deliver_challenge, connection.answer_challenge)
 
-    def show_key(self, key: bytes) -> None:
+    def authenticate(self, key: bytes) -> None:
         """Do the same from the other side."""
         self._prove(key, connection.answer_challenge, connection.deliver_challenge)
 
     def _prove(self, key: bytes, *steps: Callable[[Any, bytes], None]) -> None:
-        words = _Words(self)
+        words = _HandshakeAdapter(self)
         try:
             for step in steps:
                 step(words, key)
@@ -309,6 +309,6 @@ class Channel:
 
 def _broken(error: BaseException) -> BrokenChannel:
     """Return what an error of a conversation comes to; one that is the program's own is raised as it is."""
-    if is_of_program(error):
+    if is_from_signal_handler(error):
         raise error
     return BrokenChannel(str(error) or "the connection was closed")

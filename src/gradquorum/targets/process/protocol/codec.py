@@ -26,7 +26,7 @@ FROM_CLIENT = msgspec.msgpack.Decoder(
     | m.Goodbye
     | m.Leave
     | m.LoadState
-    | m.Look
+    | m.GetOverviews
 )
 FROM_SERVER = msgspec.msgpack.Decoder(
     m.Welcome

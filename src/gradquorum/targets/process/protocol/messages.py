@@ -216,7 +216,7 @@ class LoadState(_Message, tag=18):
     """At its beginning: see `states.py`."""
 
 
-class Look(_Message, tag=19):
+class GetOverviews(_Message, tag=19):
     """Ask what there is to see of all rounds."""
 
 

@@ -21,11 +21,11 @@ if TYPE_CHECKING:
     from gradquorum.targets.process.server.connection import Link
     from gradquorum.targets.process.server.service import Service
 
-_LOOK_SECONDS = 0.05
+_POLL_SECONDS = 0.05
 _SETTLE_SECONDS = 0.01
 
 
-class Room:
+class MemoryBudget:
     """How much a server may hold, and who waits to add to it.
 
     Guarded by ``_looking``: ``_full``. One thread looks at a time. If it finds room, it leaves ``wanting`` before the
@@ -38,7 +38,7 @@ class Room:
         self._looking = threading.Lock()
         self._full = 0.0, 0
         """A moment, and bytes: until then nobody who waits for so many or more needs to look, as somebody just has."""
-        self.wanting: dict[Link, int] = {}
+        self.waiting: dict[Link, int] = {}
         """Those that wait, and for how many bytes. To set or pop one needs no lock."""
 
     def has(self, num_bytes: int) -> bool:
@@ -79,7 +79,7 @@ class Room:
                 if link.channel.at_end:  # what the client gave up must not count
                     raise BrokenChannel("the client has given up")
         finally:
-            self.wanting.pop(link, None)
+            self.waiting.pop(link, None)
 
     def _look(
         self, link: Link, hosted: HostedRound, num_bytes: int, deadline: Deadline, settled_at: float
@@ -89,18 +89,18 @@ class Room:
         assert most is not None
         with self._looking:
             until, too_many = self._full
-            if link in self.wanting and num_bytes >= too_many and not deadline.passed and monotonic() < until:
-                return deadline.left(_LOOK_SECONDS)
+            if link in self.waiting and num_bytes >= too_many and not deadline.passed and monotonic() < until:
+                return deadline.left(_POLL_SECONDS)
             self._full = 0.0, 0
-            self.wanting[link] = num_bytes
+            self.waiting[link] = num_bytes
             versions = server.rounds.versions
             # A round that has arrived, and may still be given back, frees memory soon, or has done so when we look.
-            is_settling = num_bytes <= most and not deadline.passed and server.settling_since < settled_at
+            is_settling = num_bytes <= most and not deadline.passed and server.retractable_since < settled_at
             for free in (server.reclaim, server.recall):
                 free()
                 held = server.held_bytes
                 if held + num_bytes <= most:
-                    del self.wanting[link]
+                    del self.waiting[link]
                     return None
             if is_settling:
                 self._full = monotonic() + _SETTLE_SECONDS, num_bytes
@@ -117,7 +117,7 @@ class Room:
                 if stuck and None not in stuck.values():
                     why = f"no take can free memory: {stuck.get(hosted) or next(iter(stuck.values()))}"
             if why is None:
-                self._full = monotonic() + _LOOK_SECONDS, num_bytes
+                self._full = monotonic() + _POLL_SECONDS, num_bytes
         figures = f"the server holds {held} of max_bytes={most} bytes and the gradient needs {num_bytes}"
         if why is not None:
             raise ResourceExhaustedError(
@@ -127,9 +127,9 @@ class Room:
             raise DeadlineExceededError(
                 f"apply: no room within {deadline.timeout} s: {figures}", have=held, need=num_bytes
             )
-        return deadline.left(_LOOK_SECONDS)
+        return deadline.left(_POLL_SECONDS)
 
     def _expects_gradients(self, room: int) -> bool:
         """Return whether gradients are on their way to a round. Those that wait for more bytes than that are not."""
-        wanting = self.wanting.copy()
+        wanting = self.waiting.copy()
         return any(link.is_offering and wanting.get(link, room) <= room for link in self._server.links())

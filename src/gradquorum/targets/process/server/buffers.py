@@ -30,7 +30,7 @@ class _Reader(weakref.ref[Any]):
     """What a round holds there, instead of a copy of it."""
 
 
-class Blocks:
+class BufferPool:
     """The thread of the connection calls this. Any may call `lent_bytes`, `is_awaited`, `reclaim` and `recall`.
 
     Guarded by ``_lock``: all but ``_dead``, and ``_copied`` and ``_num_refused``, which only the thread of the
@@ -141,7 +141,7 @@ class Blocks:
             self._awaited.discard(number)
         return as_bytes(mapping).copy()
 
-    def say_again(self, freed: tuple[int, ...], reclaimed: tuple[int, ...]) -> None:
+    def restore_notices(self, freed: tuple[int, ...], reclaimed: tuple[int, ...]) -> None:
         """Take back what `freed` and `reclaimed` returned: the client will not hear of it now."""
         with self._lock:
             self._copied += freed

@@ -140,7 +140,7 @@ class RoundFile:
                 raise InvalidArgumentError("its spec is not in it")
             return from_json(text)
 
-    def restore(self, host: RoundHost, keeper: Handle) -> None:
+    def restore(self, host: RoundHost, own_handle: Handle) -> None:
         """Put what was saved in the place of a new round. The workers that were live have to join anew.
 
         Raises:
@@ -148,7 +148,7 @@ class RoundFile:
             GradQuorumError: it cannot be read.
         """
         with self._lock, self._reading():
-            host.load_state(keeper, read_checkpoint(self.path), rejoin=True)
+            host.load_state(own_handle, read_checkpoint(self.path), rejoin=True)
             self._version = host.round.version
         if host.round.num_undelivered:
             _logger.warning(
@@ -172,7 +172,7 @@ class RoundFile:
         except MemoryError as error:
             raise ResourceExhaustedError(f"no memory for the checkpoint {self.path}") from error
 
-    def save(self, host: RoundHost, keeper: Handle) -> None:
+    def save(self, host: RoundHost, own_handle: Handle) -> None:
         """Save the round if it has changed. Of several threads one writes for all.
 
         Raises:
@@ -182,7 +182,9 @@ class RoundFile:
         with self._lock:
             version = host.round.version  # what changes from here on is saved the next time, perhaps twice
             if version != self._version and not self._is_over:
-                state = host.state(keeper)  # first: a server that has ended has no folder, but its rounds are closed
+                state = host.state(
+                    own_handle
+                )  # first: a server that has ended has no folder, but its rounds are closed
                 self._check_folder()
                 write_checkpoint(self.path, state, spec=to_json(host.spec), mode=0o600)
                 self._version = version

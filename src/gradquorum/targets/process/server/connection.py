@@ -37,9 +37,9 @@ from gradquorum.targets.process.protocol.messages import (
     Retract,
     Welcome,
 )
-from gradquorum.targets.process.server.buffers import Blocks
-from gradquorum.targets.process.server.handlers import ANSWERS
-from gradquorum.targets.process.server.take import Taking
+from gradquorum.targets.process.server.buffers import BufferPool
+from gradquorum.targets.process.server.handlers import HANDLERS
+from gradquorum.targets.process.server.take import ServerTake
 
 if TYPE_CHECKING:
     from gradquorum.targets.process.server.service import Service
@@ -62,8 +62,8 @@ class Link:
         self.channel = channel
         self.session: Any = None
         """The `Session`, from when the client has said hello."""
-        self.blocks = Blocks()
-        self.taking = Taking(channel)
+        self.blocks = BufferPool()
+        self.take = ServerTake(channel)
         self.thread = server.thread(self._run, "connection")
         self.deadline: Deadline | None = None
         """Of the apply that has asked for a block, until it offers the gradient."""
@@ -97,7 +97,7 @@ class Link:
 
         One that still authenticates its client ends by itself, after it has said that the server is closed.
         """
-        if self.session is not None and not self.taking.in_hand:
+        if self.session is not None and not self.take.in_flight:
             self.channel.shut_down(socket.SHUT_RD)
 
     # The thread
@@ -117,7 +117,7 @@ class Link:
     def _run(self) -> None:
         try:
             if self._begin():
-                while (not self.server.closing or self.taking.in_hand) and self._answer():
+                while (not self.server.closing or self.take.in_flight) and self._answer():
                     pass
         except (BrokenChannel, msgspec.MsgspecError, ValueError):
             pass  # it is gone, or does not speak our language
@@ -131,7 +131,7 @@ class Link:
         background.start()
         timer = background.call_at(monotonic() + AUTHENTICATE_SECONDS, self.channel.shut_down)
         try:
-            self.channel.demand_key(self.server.key)
+            self.channel.challenge(self.server.key)
             hello = FROM_CLIENT.decode(self.channel.receive())
         finally:
             background.cancel(timer)
@@ -155,9 +155,9 @@ class Link:
 
     def _answer(self) -> bool:
         """Answer one request; False after a goodbye."""
-        final_at = self.taking.acknowledged_at + _RETRACT_SECONDS
-        if self.taking.acknowledged and not self.channel.readable(max(final_at - monotonic(), 0.0)):
-            self.taking.forget()
+        final_at = self.take.acknowledged_at + _RETRACT_SECONDS
+        if self.take.acknowledged and not self.channel.readable(max(final_at - monotonic(), 0.0)):
+            self.take.forget()
         message = FROM_CLIENT.decode(self.channel.receive(ahead=True))
         self._busy_since = monotonic()
         kind = self._answering = type(message)
@@ -166,8 +166,8 @@ class Link:
             return False
         may_raise = _is_query(message) and self._busy_since < final_at  # a signal handler may ask, then raise
         # A release goes before whatever the client says next, and that decides.
-        if self.taking.acknowledged and kind not in (Retract, Release) and not may_raise:
-            self.taking.forget()
+        if self.take.acknowledged and kind not in (Retract, Release) and not may_raise:
+            self.take.forget()
         self.opened = None
         reply = self._reply(message)
         self._answering = None
@@ -182,7 +182,7 @@ class Link:
         return True
 
     def _reply(self, message: Any) -> Any:
-        answer = ANSWERS.get(type(message))
+        answer = HANDLERS.get(type(message))
         if answer is None:
             raise BrokenChannel("a second hello")
         try:
@@ -215,7 +215,7 @@ class Link:
                 self.session.get(message.handle)[0].save()
             except BaseException as error:
                 if type(reply) is Judged:
-                    self.blocks.say_again(reply.freed, reply.reclaimed)
+                    self.blocks.restore_notices(reply.freed, reply.reclaimed)
                 if not isinstance(error, GradQuorumError):
                     raise
                 raise UnavailableError(f"{error}. The call took effect in memory only", outcome_known=False) from error
@@ -228,7 +228,7 @@ class Link:
                 os.close(descriptor)
 
     def _end(self) -> None:
-        self.taking.end()
+        self.take.end()
         self.blocks.end()
         self.server.remove_link(self)
         if self.opened is not None:

@@ -110,7 +110,7 @@ def _lend(link: Link, message: m.Lend) -> tuple[m.Lent, int]:
     deadline = Deadline(message.timeout)
     worker = None if message.worker is None else _worker(hosted, message.worker)
     options = ApplyOptions(message.local_step, worker, message.sequence)
-    link.server.room.wait(link, hosted, handle, needed, deadline, options)
+    link.server.budget.wait(link, hosted, handle, needed, deadline, options)
     mapping, descriptor = link.server.memory.make(message.num_bytes)
     link.deadline = deadline
     return m.Lent(link.blocks.add(mapping), message.num_bytes, link.blocks.freed(), link.blocks.reclaimed()), descriptor
@@ -120,7 +120,7 @@ def _apply(link: Link, message: m.Apply) -> m.Judged | m.Reclaimed:
     receipt = _judge(link, message)  # what it read has died by now, unless it is lent
     if receipt is None:
         return m.Reclaimed(link.blocks.reclaimed())
-    if link.server.room.wanting:  # others need the memory: the client is not to keep it
+    if link.server.budget.waiting:  # others need the memory: the client is not to keep it
         link.blocks.reclaim()
     return m.Judged(*pack_receipt(receipt), link.blocks.freed(), link.blocks.reclaimed())
 
@@ -150,7 +150,7 @@ def _judge(link: Link, message: m.Apply) -> ApplyReceipt | None:
     options = ApplyOptions(message.local_step, worker, message.sequence, message.weight, lend, message.timeout)
     if (
         hosted.is_plain
-        and (message.block is not None or link.server.room.max_bytes is None)
+        and (message.block is not None or link.server.budget.max_bytes is None)
         and (worker is None or link.session.has_joined(hosted, worker))
         and len(message.parts) == 1
     ):  # there is nothing to wait for: check and apply in one go
@@ -164,7 +164,7 @@ def _judge(link: Link, message: m.Apply) -> ApplyReceipt | None:
     gradients = _gradients(hosted, arrays, message.parts)
     deadline = deadline or Deadline(message.timeout)
     if message.block is None:
-        link.server.room.wait(link, hosted, handle, memory.nbytes, deadline, options)
+        link.server.budget.wait(link, hosted, handle, memory.nbytes, deadline, options)
     if worker is not None:
         link.session.join(hosted, worker)
     host: RoundHost = hosted.host
@@ -176,7 +176,7 @@ def _judge(link: Link, message: m.Apply) -> ApplyReceipt | None:
 
 def _read(link: Link, block: int) -> NDArray[np.uint8] | None:
     """Return the memory of a block, or None if there is no room any more for a copy of what is in it."""
-    room = link.server.room
+    room = link.server.budget
     if room.max_bytes is not None and not room.has(link.blocks.kept_bytes(block)):
         link.blocks.recall()  # one that it has asked for since then stays: room was found for that
     return link.blocks.read(block)
@@ -226,7 +226,7 @@ def _take(link: Link, message: m.Take) -> Any:
     hosted, handle = link.session.get(message.handle)
     m.check(message.num_required > 0, "num_required must be positive")
     m.check(not (message.exact and hosted.spec.options.compact), "exact=True: expected compact=False, got True")
-    return link.taking.take(hosted, handle, message)
+    return link.take.take(hosted, handle, message)
 
 
 def _cancel(link: Link, message: m.Cancel) -> None:
@@ -234,19 +234,19 @@ def _cancel(link: Link, message: m.Cancel) -> None:
 
 
 def _acknowledge(link: Link, message: m.Acknowledge) -> None:
-    link.taking.acknowledge()
+    link.take.acknowledge()
     if message.reply:
         try:
             link.hand_over(m.Result(0))
         except BrokenChannel:
-            link.taking.give_back()  # the client's take has not returned, and never will
+            link.take.give_back()  # the client's take has not returned, and never will
             raise
     if message.final:
-        link.taking.forget()
+        link.take.forget()
 
 
 def _retract(link: Link, message: m.Retract) -> None:
-    link.taking.retract(message.number)
+    link.take.retract(message.number)
 
 
 # Everything else
@@ -299,7 +299,7 @@ def _look(link: Link, message: m.Look) -> m.Overviews:
     return to_overviews(link.server.rounds.all())
 
 
-ANSWERS: dict[type, Callable[[Any, Any], Any]] = {
+HANDLERS: dict[type, Callable[[Any, Any], Any]] = {
     m.Open: _open,
     m.Close: _close,
     m.Release: _release,
@@ -315,6 +315,6 @@ ANSWERS: dict[type, Callable[[Any, Any], Any]] = {
     m.WaitPublished: _wait_published,
     m.GetState: _get_state,
     m.LoadState: _load_state,
-    m.Look: _look,
+    m.GetOverviews: _look,
 }
 """A reply, a reply and a descriptor that follows it, or None. A second Hello has no answer: it ends the connection."""

@@ -35,7 +35,7 @@ _logger = logging.getLogger("gradquorum")
 class HostedRound:
     """A round of the server.
 
-    Guarded by the lock of `Rounds`: ``handles``, ``maker``, ``has_lost_client``, ``closed`` and ``leases``.
+    Guarded by the lock of `RoundRegistry`: ``handles``, ``maker``, ``has_lost_client``, ``closed`` and ``leases``.
     """
 
     def __init__(self, shared_name: str, spec: RoundSpec, file: RoundFile | None = None) -> None:
@@ -55,9 +55,9 @@ class HostedRound:
         """Whether `RoundHost.apply_plain` may do: nothing waits."""
         self.needs_worker = options.needs_worker
         self.weight_dtypes = tuple(dtype for dtype in spec.weight_dtypes() if dtype is not None)
-        keeper = self.round.open()
-        assert keeper is not None
-        self.keeper = keeper
+        own_handle = self.round.open()
+        assert own_handle is not None
+        self.own_handle = own_handle
         """The server's own handle: the round outlives clients that die."""
         self.handles: set[Handle] = set()
         """Open ones of clients; that of a dead client counts no more."""
@@ -71,7 +71,7 @@ class HostedRound:
         self.leases = LeaseTable()
 
         if file is not None and file.exists:
-            file.restore(self.host, keeper)
+            file.restore(self.host, own_handle)
 
     def save(self) -> bool:
         """Save the round if it has changed; False if it is not kept.
@@ -82,7 +82,7 @@ class HostedRound:
         if self.file is None:
             return False
         try:
-            self.file.save(self.host, self.keeper)
+            self.file.save(self.host, self.own_handle)
         except GradQuorumError:
             raise
         except Exception as error:  # whatever it is, the round is as good as before
@@ -106,7 +106,7 @@ class HostedRound:
         return is_saved
 
 
-class Rounds:
+class RoundRegistry:
     """All rounds of a server. Guarded by ``_lock``: all that is assigned outside `__init__`."""
 
     def __init__(self, checkpoints: Checkpoints | None = None) -> None:
@@ -130,7 +130,7 @@ class Rounds:
             if self._closed:
                 raise ClosedError("the server has been closed")
             hosted = self._rounds.get(shared_name)
-            is_new = hosted is None or hosted.keeper.closed  # the latter if Ctrl-C has cut its close off
+            is_new = hosted is None or hosted.own_handle.closed  # the latter if Ctrl-C has cut its close off
             if hosted is None or is_new:
                 hosted = self._rounds[shared_name] = self._new(shared_name, spec, create)
             elif spec is not None:
@@ -188,7 +188,7 @@ class Rounds:
             return 0
         count = hosted.round.close(handle, for_all=for_all)
         if for_all or (hosted.handles == {handle} and hosted.file is None):
-            count += hosted.round.close(hosted.keeper, for_all=for_all)
+            count += hosted.round.close(hosted.own_handle, for_all=for_all)
             hosted.closed = True
             if self._rounds.get(hosted.shared_name) is hosted:
                 del self._rounds[hosted.shared_name]
@@ -265,7 +265,7 @@ class Rounds:
             self._closed = True
             for hosted in self._rounds.values():
                 hosted.closed = True
-                hosted.round.close_others(hosted.keeper)
+                hosted.round.close_others(hosted.own_handle)
 
     @property
     def num_in_flight(self) -> int:
@@ -287,7 +287,7 @@ class Rounds:
             except GradQuorumError as reason:
                 _logger.error("%s", reason)
                 is_saved, error = False, error or reason
-            discarded = hosted.round.close(hosted.keeper, for_all=True)
+            discarded = hosted.round.close(hosted.own_handle, for_all=True)
             count += 0 if is_saved else discarded
             self._rounds.pop(name, None)  # last: what Ctrl-C has cut off is finished by the next call
         return count, error
@@ -296,7 +296,7 @@ class Rounds:
 class HostedTarget(LocalTarget):
     """A handle that the server's own process has on a round of its server."""
 
-    def __init__(self, rounds: Rounds, shared_name: str, spec: RoundSpec | None, address: str) -> None:
+    def __init__(self, rounds: RoundRegistry, shared_name: str, spec: RoundSpec | None, address: str) -> None:
         hosted, handle = rounds.open(shared_name, spec)
         super().__init__(hosted.host, handle)
         self.address = address

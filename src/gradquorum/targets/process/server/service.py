@@ -19,15 +19,15 @@ from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.system.background import background
 from gradquorum.core.system.clock import monotonic
 from gradquorum.core.system.threads import Daemon, SignalSafeEvent, after_other_threads
-from gradquorum.targets.process.protocol import reentrancy as reentry
+from gradquorum.targets.process.protocol import reentrancy
 from gradquorum.targets.process.protocol.address import Address
 from gradquorum.targets.process.protocol.channel import HEARTBEAT_SECONDS, Channel
 from gradquorum.targets.process.protocol.memory import SharedMemory
-from gradquorum.targets.process.server.budget import Room
-from gradquorum.targets.process.server.buffers import Blocks
+from gradquorum.targets.process.server.budget import MemoryBudget
+from gradquorum.targets.process.server.buffers import BufferPool
 from gradquorum.targets.process.server.checkpoints import Checkpoints
 from gradquorum.targets.process.server.connection import Link
-from gradquorum.targets.process.server.registry import HostedTarget, Rounds
+from gradquorum.targets.process.server.registry import HostedTarget, RoundRegistry
 from gradquorum.targets.process.server.sessions import Session
 
 _NO_DESCRIPTOR_SECONDS = 0.1
@@ -45,7 +45,7 @@ def _after_fork() -> None:
     for service in list(_services):
         service._forget()
     _services.clear()
-    reentry.forget_all()
+    reentrancy.forget_all()
 
 
 os.register_at_fork(after_in_child=_after_fork)
@@ -66,7 +66,7 @@ class Service:
         checkpoint: str | os.PathLike[str] | None,
         checkpoint_every: float,
     ) -> None:
-        self.room = Room(self, max_bytes)
+        self.budget = MemoryBudget(self, max_bytes)
         self.keeps = checkpoint is not None
         """Whether rounds are saved."""
         self.keeps_each = checkpoint is not None and checkpoint_every == 0
@@ -76,7 +76,7 @@ class Service:
         self._ended = SignalSafeEvent()
         self._lock = threading.RLock()  # a signal handler may close what its thread is closing
         self._links: set[Link] = set()
-        self._left: list[Blocks] = []
+        self._left: list[BufferPool] = []
         """Of connections that have ended: those that rounds still held then."""
         self._sessions: dict[bytes, Session] = {}
         self._threads: set[int] = set()
@@ -87,18 +87,18 @@ class Service:
         self._checkpoints = None if checkpoint is None else Checkpoints(checkpoint)
         try:
             _services.add(self)
-            self.rounds = Rounds(self._checkpoints)
+            self.rounds = RoundRegistry(self._checkpoints)
             self.rounds.restore_all()
-            self._place = Address(address, authkey)
+            self._address = Address(address, authkey)
         except BaseException:
             self._end_checkpoints()
             raise
         try:
             self._finalizer = util.Finalize(None, after_other_threads, (self.close,), exitpriority=1)
-            reentry.remember(self.address, self._is_inside)
-            works = [(self._accept, "accept"), (self._keep_pace, "heartbeat")]
+            reentrancy.remember(self.address, self._is_inside)
+            works = [(self._accept, "accept"), (self._send_heartbeats, "heartbeat")]
             if self._checkpoints is not None:
-                works.append((self._save_often, "checkpoint"))
+                works.append((self._save_periodically, "checkpoint"))
             for work, name in works:
                 self.thread(work, name).start()
             background.start()
@@ -109,11 +109,11 @@ class Service:
     @property
     def address(self) -> str:
         """The absolute path of the socket."""
-        return self._place.path
+        return self._address.path
 
     def close(self) -> int:
         """Close it, as `gradquorum.Server.close` does. What Ctrl-C cuts off the next call finishes, or the exit."""
-        if self._place.is_foreign:
+        if self._address.is_foreign:
             return 0
         if self._is_being_closed:  # by another thread, or by this one, which a signal handler has interrupted
             return 0
@@ -130,11 +130,11 @@ class Service:
                 session.say_bye()
             self.closing = True
         try:
-            self._end_conversations()
+            self._drain()
         finally:  # also after Ctrl-C
             count, error = self.rounds.discard_all()
             self._ended.set()
-            reentry.forget(self.address, self._is_inside)
+            reentrancy.forget(self.address, self._is_inside)
             self._end_checkpoints()
             with contextlib.suppress(AttributeError):
                 self._finalizer.cancel()
@@ -142,9 +142,9 @@ class Service:
             raise error
         return count
 
-    def _end_conversations(self) -> None:
+    def _drain(self) -> None:
         """Let nobody begin anything new, and wait a while for what is on its way."""
-        self._place.remove()
+        self._address.remove()
         self.rounds.close_all()
         for link in self.links():
             link.finish()
@@ -160,18 +160,18 @@ class Service:
     @property
     def key(self) -> bytes:
         """What clients must know."""
-        return self._place.key
+        return self._address.key
 
     def open(self, spec: RoundSpec | None, shared_name: str) -> HostedTarget:
         """Return a handle of this process."""
-        if self._place.is_foreign:
+        if self._address.is_foreign:
             raise InvalidArgumentError("target: this server belongs to the parent process; use its address")
         return HostedTarget(self.rounds, shared_name, spec, self.address)
 
     @property
     def held_bytes(self) -> int:
         """Shared memory, and what the rounds hold outside of it."""
-        gradients = sum(link.taking.settling_bytes for link in self.links())
+        gradients = sum(link.take.retractable_bytes for link in self.links())
         gradients += sum(hosted.round.held_bytes for hosted in self.rounds.all())
         with self._lock:
             blocks = [*(link.blocks for link in self._links), *self._left]
@@ -189,9 +189,9 @@ class Service:
             link.blocks.recall()
 
     @property
-    def settling_since(self) -> float:
+    def retractable_since(self) -> float:
         """When the oldest of the rounds arrived that may still be given back; infinite if there is none."""
-        takes = (link.taking for link in self.links())
+        takes = (link.take for link in self.links())
         return min((taking.acknowledged_at for taking in takes if taking.acknowledged), default=float("inf"))
 
     def wait(self, seconds: float) -> None:
@@ -256,7 +256,7 @@ class Service:
     def _accept(self) -> None:
         while True:
             try:
-                sock, _ = self._place.listener.accept()
+                sock, _ = self._address.listener.accept()
             except OSError as error:
                 if self.closing or error.errno in (errno.EINVAL, errno.EBADF):
                     return
@@ -277,20 +277,20 @@ class Service:
                 self._links.discard(link)
         channel.close()
 
-    def _keep_pace(self) -> None:
+    def _send_heartbeats(self) -> None:
         """Tell those who have waited for a while that their reply is still to come."""
         refresh_at = 0.0
         while not self._ended.wait(HEARTBEAT_SECONDS):
             for link in self.links():
                 link.beat()
             if monotonic() >= refresh_at:
-                self._place.refresh()
+                self._address.refresh()
                 checkpoints = self._checkpoints  # who closes lets go of them
                 if checkpoints is not None:
                     checkpoints.refresh()
                 refresh_at = monotonic() + _REFRESH_SECONDS
 
-    def _save_often(self) -> None:
+    def _save_periodically(self) -> None:
         """Save the rounds that have changed, again and again."""
         while not self._ended.wait(self._save_every):
             for hosted in self.rounds.all():
@@ -305,7 +305,7 @@ class Service:
         """Close in a forked child what belongs to the parent."""
         self.closing = True
         self._end_checkpoints()
-        place: Address | None = getattr(self, "_place", None)  # there is none yet if it was being made
+        place: Address | None = getattr(self, "_address", None)  # there is none yet if it was being made
         if place is not None:
             place.forget()
         for link in list(self._links):

@@ -11,7 +11,7 @@ from gradquorum.core.rounds.waiters import Handle
 from gradquorum.targets.process.protocol.channel import Channel
 from gradquorum.targets.process.protocol.codec import encode
 from gradquorum.targets.process.protocol.messages import Bye
-from gradquorum.targets.process.server.registry import HostedRound, Rounds
+from gradquorum.targets.process.server.registry import HostedRound, RoundRegistry
 
 _BYE_SECONDS = 0.5
 """How long a farewell waits for a message that is being sent. Its client may never read that."""
@@ -23,7 +23,7 @@ class Session:
     Guarded by ``_lock``: all that is assigned outside `__init__`.
     """
 
-    def __init__(self, rounds: Rounds, token: bytes, channel: Channel) -> None:
+    def __init__(self, rounds: RoundRegistry, token: bytes, channel: Channel) -> None:
         self.token = token
         self.orderly = False
         """Whether the process has said goodbye."""

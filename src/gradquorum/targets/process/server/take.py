@@ -25,7 +25,7 @@ INLINE_BYTES = 1 << 15
 _LONG_SECONDS = 1e6
 
 
-class Taking:
+class ServerTake:
     """The take of one connection: there is one at a time.
 
     Only the connection's thread calls this. Others read the public attributes.
@@ -45,12 +45,12 @@ class Taking:
         self._poll = select.poll()
 
     @property
-    def in_hand(self) -> bool:
+    def in_flight(self) -> bool:
         """Whether a round may be on its way."""
         return self._ticket is not None and not self.acknowledged
 
     @property
-    def settling_bytes(self) -> int:
+    def retractable_bytes(self) -> int:
         """What a round that has arrived, and may still be given back, holds in blocks."""
         ticket = self._ticket if self.acknowledged else None
         batch = None if ticket is None else ticket.batch
@@ -63,7 +63,7 @@ class Taking:
             GradQuorumError: what a local take raises.
             BrokenChannel: the client is gone; nothing has changed.
         """
-        if self.in_hand:
+        if self.in_flight:
             raise BrokenChannel("the last round has not been acknowledged")
         self.forget()
         if self._event is None:
@@ -132,7 +132,7 @@ class Taking:
         Raises:
             BrokenChannel: none was on its way.
         """
-        if not self.in_hand or self._ticket is None or self._hosted is None or self._ticket.batch is None:
+        if not self.in_flight or self._ticket is None or self._hosted is None or self._ticket.batch is None:
             raise BrokenChannel("nothing to acknowledge")
         self._hosted.round.deliver(self._ticket)
         self.acknowledged_at, self.acknowledged = monotonic(), True
