@@ -138,7 +138,8 @@ class Call:
 def wait_for_servers():
     """Wait until no server keeps a round that has arrived: it does for a moment, in which it may yet be given back."""
     wait_until(
-        lambda: all(server._service.retractable_since == float("inf") for server in servers.values()), "earlier takes' end"
+        lambda: all(server._service.budget.retractable_since == float("inf") for server in servers.values()),
+        "earlier takes' end",
     )
 
 

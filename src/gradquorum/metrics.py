@@ -12,8 +12,7 @@ from prometheus_client.registry import Collector
 from gradquorum.core.errors import ClosedError, UnavailableError
 from gradquorum.core.rounds.records import Overview
 from gradquorum.targets.interface import PRIVATE
-from gradquorum.targets.process.client.overviews import look
-from gradquorum.targets.process.client.session import connect_to
+from gradquorum.targets.process.client.session import connect_to, fetch_overviews
 
 __all__ = ["ServerCollector"]
 
@@ -76,7 +75,7 @@ class ServerCollector(Collector):  # type: ignore[misc] # its package is looked 
     def collect(self) -> Iterator[Metric]:
         """Ask the server and return the metrics."""
         try:
-            rounds = look(self._address)
+            rounds = fetch_overviews(self._address)
         except (UnavailableError, ClosedError):
             yield GaugeMetricFamily("gradquorum_up", _UP, value=0)
             return

@@ -6,7 +6,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.core.rounds.records import Overview
-from gradquorum.targets.process.client.overviews import look
+from gradquorum.targets.process.client.session import fetch_overviews
 from tests.support import STRICT_PYTHON, TIMEOUT, accept, wait_until
 
 
@@ -33,12 +33,12 @@ def acc(server):
     accept(acc, [0], [1.0], worker=7)
     acc.apply_grad([0], [[1.0]], local_step=1)
     acc.submit_take(3)
-    wait_until(lambda: look(server.address)["[emb]"].num_required, "the take")
+    wait_until(lambda: fetch_overviews(server.address)["[emb]"].num_required, "the take")
     return acc
 
 
 def test_look_returns_what_each_round_has_and_waits_for(server, acc):
-    (seen,) = look(server.address).values()
+    (seen,) = fetch_overviews(server.address).values()
     assert seen == Overview(4, 3, 2, 3, 1, 1, 0, 0, seen.num_bytes, (7, "a", "b"), ("b",))
     assert 0 < seen.num_bytes < 10_000
 

@@ -37,18 +37,17 @@ _WIDE = 1000
 @click.option("--once", is_flag=True, help="Look once; also done where the output is no terminal.")
 def top(address: str, authkey_file: Path | None, once: bool) -> None:
     """Show the rounds of a server until Ctrl-C: how many gradients each has and needs, and who has sent none yet."""
-    from gradquorum.targets.process.client.overviews import look
-    from gradquorum.targets.process.client.session import connect_to
+    from gradquorum.targets.process.client.session import connect_to, fetch_overviews
 
     console = Console(highlight=False, width=None if sys.stdout.isatty() else _WIDE)
     try:
         path = connect_to(address, read_key(authkey_file))
         if once or not console.is_terminal:
-            console.print(_table(look(path)))
+            console.print(_table(fetch_overviews(path)))
             return
         with Live(console=console, auto_refresh=False) as live:
             while True:
-                live.update(_table(look(path)), refresh=True)
+                live.update(_table(fetch_overviews(path)), refresh=True)
                 time.sleep(_EVERY_SECONDS)
     except GradQuorumError as error:
         raise click.ClickException(str(error)) from None

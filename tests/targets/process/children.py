@@ -86,11 +86,10 @@ def make_and_die(connection):
 def host(connection, address, answer_seconds=None):
     """Be a server until told; with short deadlines, say often that replies are to come."""
     import gradquorum as gq
-    from gradquorum.targets.process.server import connection as link
-    from gradquorum.targets.process.server import service as server
+    from gradquorum.targets.process.server import peer, service
 
     if answer_seconds is not None:
-        server.HEARTBEAT_SECONDS = link.HEARTBEAT_SECONDS = answer_seconds / 5
+        service.HEARTBEAT_SECONDS = peer.HEARTBEAT_SECONDS = answer_seconds / 5
     with gq.Server(address):
         connection.send("ready")
         connection.recv()

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import gradquorum as gq
-from gradquorum.targets.process.protocol import address as addresses
+from gradquorum.targets.process.protocol import address
 from gradquorum.targets.process.protocol.address import Address
 from tests.support import cut_off
 
@@ -255,11 +255,11 @@ def test_files_of_a_server_do_not_grow_old(tmp_path):
 
 def test_server_of_another_user_gets_nothing_unless_its_key_was_given(tmp_path, monkeypatch):
     with gq.Server(tmp_path / "server") as server:
-        monkeypatch.setattr(addresses, "_ROOT", -1)
+        monkeypatch.setattr(address, "_ROOT", -1)
         monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
         with pytest.raises(gq.UnavailableError, match="belongs to another user"):
             gq.SparseConditionalAccumulator("float32", target=server.address)
-        gq.connect(server.address, server._service.key)
+        gq.connect(server.address, server._service._address.key)
         try:
             assert gq.SparseConditionalAccumulator("float32").apply_grad([1], [[1.0]])
         finally:

@@ -10,12 +10,11 @@ import pytest
 import gradquorum as gq
 from benchmarks.bench_process import be_idle_clients
 from gradquorum.core.rounds.records import ApplyOptions
-from gradquorum.targets.process.client import session as client
+from gradquorum.targets.process.client import session
+from gradquorum.targets.process.client import state as client_state
 from gradquorum.targets.process.client.apply import Sender
 from gradquorum.targets.process.protocol import channel
-from gradquorum.targets.process.protocol import state as states
 from gradquorum.targets.process.server.budget import MemoryBudget
-from gradquorum.targets.process.server.service import Service
 from tests.support import TIMEOUT, accept, num_blocked, wait_until
 from tests.targets.process.rows import ROWS, sparse
 from tests.targets.process.running import exit_code, start_connected
@@ -30,7 +29,7 @@ def test_max_bytes_of_a_server_refuses_what_does_not_fit_and_loses_nothing(tmp_p
                 accept(acc, np.arange(1000), ROWS)
                 count += 1
         assert 1 <= count < 10
-        assert server._service.held_bytes <= 100_000  # with the block that the last one was copied from
+        assert server._service.budget.held_bytes <= 100_000  # with the block that the last one was copied from
         with pytest.raises(gq.ResourceExhaustedError):
             other.apply_grad(np.arange(1000), ROWS)
         assert acc.num_accumulated() == count
@@ -54,11 +53,11 @@ def test_memory_lent_by_a_client_that_has_gone_counts_once(tmp_path):
         service, rows = server._service, np.ones((9000, 4), np.float32)
         hosted = server.accumulator("float32", (None, 4), "emb", compact=False)
         accept(gq.attach("emb", server.address), np.arange(9000), rows)
-        held = service.held_bytes
+        held = service.budget.held_bytes
         assert held > rows.nbytes
-        client.client_of(server.address)._end(channel.BrokenChannel("as if it had died"))
-        wait_until(lambda: not service._links, "the end of its connections")
-        assert service.held_bytes == held
+        session.client_of(server.address)._end(channel.BrokenChannel("as if it had died"))
+        wait_until(lambda: not service.budget.peers, "the end of its connections")
+        assert service.budget.held_bytes == held
         accept(gq.attach("emb", server.address), np.arange(9000), rows)
         assert hosted.take_grad(2, timeout=0).num_gradients == 2
 
@@ -68,20 +67,22 @@ def test_ids_of_gradients_that_are_lent_are_copied_and_count(tmp_path):
         acc = gq.SparseConditionalAccumulator("float32", (None, 1), target=server.address, compact=False)
         for _ in range(3):
             accept(acc, np.arange(20_000), np.ones((20_000, 1), np.float32))
-        assert server._service.held_bytes >= server._service.memory.num_bytes + 3 * 20_000 * 8
+        assert server._service.budget.held_bytes >= server._service.budget.memory.num_bytes + 3 * 20_000 * 8
 
 
 def test_what_rounds_hold_in_blocks_hides_no_copies(server, run_thread):
     service, rows = server._service, np.ones((100_000, 4), np.float32)
     acc, other = (sparse(server.address, compact=False) for _ in range(2))
     run_thread(accept, other, np.arange(4000), rows[:4000]).result()
-    copied = service.held_bytes - service.memory.num_bytes
+    copied = service.budget.held_bytes - service.budget.memory.num_bytes
     assert copied >= 4000 * (8 + 16)
     for size in (100_000, 1, 6000):  # the last one is written to the block of the first
         accept(acc, np.arange(size), rows[:size])
-        assert service.held_bytes >= service.memory.num_bytes + copied
+        assert service.budget.held_bytes >= service.budget.memory.num_bytes + copied
         acc.take_grad(1)
-        assert service.held_bytes >= service.memory.num_bytes + copied  # also while the round may be given back
+        assert (
+            service.budget.held_bytes >= service.budget.memory.num_bytes + copied
+        )  # also while the round may be given back
 
 
 def test_gradient_that_comes_while_memory_is_counted_counts_once(server, monkeypatch):
@@ -98,9 +99,9 @@ def test_gradient_that_comes_while_memory_is_counted_counts_once(server, monkeyp
         return all_rounds()
 
     monkeypatch.setattr(service.rounds, "all", all_rounds_later)
-    held = service.held_bytes
+    held = service.budget.held_bytes
     assert acc.num_accumulated() == 1
-    assert held < 1.5 * service.memory.num_bytes
+    assert held < 1.5 * service.budget.memory.num_bytes
 
 
 @pytest.mark.parametrize(
@@ -111,7 +112,7 @@ def test_gradient_that_comes_while_memory_is_counted_counts_once(server, monkeyp
 def test_gradient_that_cannot_wait_for_rounds_on_their_way_is_refused_at_once(tmp_path, monkeypatch, num_rows, error):
     looks = []
     monkeypatch.setattr(
-        Service, "retractable_since", property(lambda service: looks.append(1) or len(looks) // 20 * 1e99)
+        MemoryBudget, "retractable_since", property(lambda _: looks.append(1) or len(looks) // 20 * 1e99)
     )
     rows = np.ones((20_000, 4), np.float32)
     with gq.Server(tmp_path / "server", max_bytes=300_000) as server:
@@ -162,13 +163,13 @@ def test_gradient_that_is_dropped_needs_no_room(tmp_path, on_full, size):
 
 
 def test_many_applies_that_wait_for_room_cost_little_more_than_one(tmp_path, monkeypatch, run_thread):
-    rows, looks, recall = np.ones((20_000, 4), np.float32), [], Service.recall
+    rows, looks, recall = np.ones((20_000, 4), np.float32), [], MemoryBudget.recall
     with gq.Server(tmp_path / "server", max_bytes=800_000) as server:
         acc = sparse(server.address, on_full="block")
         accept(acc, np.arange(20_000), rows)
         calls = [run_thread(acc.apply_grad, np.arange(20_000), rows, local_step=None) for _ in range(12)]
         wait_until(lambda: len(server._service.budget.waiting) == 12, "applies that wait")
-        monkeypatch.setattr(Service, "recall", lambda service: looks.append(1) or recall(service))
+        monkeypatch.setattr(MemoryBudget, "recall", lambda budget: looks.append(1) or recall(budget))
         began = time.monotonic()
         time.sleep(0.5)
         num_turns = (time.monotonic() - began) / 0.05
@@ -195,8 +196,8 @@ def test_ctrl_c_of_an_apply_that_waits_for_room_in_the_server_leaves_nothing_tha
     with gq.Server(tmp_path / "server", max_bytes=1_000_000) as server:
         service, acc = server._service, sparse(server.address, on_full="block")
         accept(acc, np.arange(1000), ROWS)
-        service.recall()
-        service.budget.max_bytes = service.held_bytes
+        service.budget.recall()
+        service.budget.max_bytes = service.budget.held_bytes
 
         def interrupt():
             wait_until(lambda: service.budget.waiting, "an apply that waits")
@@ -235,10 +236,10 @@ def test_memory_that_an_idle_worker_keeps_for_its_next_gradient_does_not_keep_ot
         for size in (20_000, 1):  # the answer to the second one says that the first one's memory is free
             accept(acc, np.arange(size), rows[:size])
             assert acc.take_grad(1).num_gradients == 1
-        idle = client.client_of(server.address).check_out()
-        assert [len(memory) for memory in idle.free.values()] == [server._service.held_bytes]
+        idle = session.client_of(server.address).check_out()
+        assert [len(memory) for memory in idle.free.values()] == [server._service.budget.held_bytes]
         accept(acc, np.arange(20_000), rows, timeout=TIMEOUT)
-        client.client_of(server.address).check_in(idle)
+        session.client_of(server.address).check_in(idle)
         assert acc.take_grad(1).num_gradients == 1
         accept(acc, np.arange(20_000), rows, timeout=TIMEOUT)  # over the connection whose memory is gone
         np.testing.assert_array_equal(acc.take_grad(1).values, rows)
@@ -265,7 +266,7 @@ def test_gradient_that_is_written_to_memory_just_needed_elsewhere_is_written_onc
 
     def offer_too_late(sender, connection, options, parts, block, inline):
         if not offered:
-            server._service.recall()
+            server._service.budget.recall()
         offered.append(block)
         return offer(sender, connection, options, parts, block, inline)
 
@@ -286,15 +287,15 @@ def test_state_that_is_written_to_memory_just_needed_elsewhere_is_written_once_m
     acc.take_grad(2)
     accept(acc, np.arange(4000), np.ones((4000, 4), np.float32))  # leaves memory that is large enough
     acc.take_grad(1)
-    write = states.write
+    write = client_state.write
 
     def write_too_late(memory, arrays):
         write(memory, arrays)
         if not calls:
-            server._service.recall()
+            server._service.budget.recall()
         calls.append(len(memory))
 
-    monkeypatch.setattr(states, "write", write_too_late)
+    monkeypatch.setattr(client_state, "write", write_too_late)
     acc.load_state_dict(state)
     assert acc.num_accumulated() == 2
     assert len(calls) == 2
@@ -303,26 +304,26 @@ def test_state_that_is_written_to_memory_just_needed_elsewhere_is_written_once_m
 def test_apply_is_not_refused_because_a_taken_round_becomes_final_while_it_looks_for_room(
     tmp_path, monkeypatch, run_thread
 ):
-    rows, held_bytes = np.ones((20_000, 4), np.float32), Service.held_bytes
+    rows, held_bytes = np.ones((20_000, 4), np.float32), MemoryBudget.held_bytes
     with gq.Server(tmp_path / "server", max_bytes=800_000) as server:
         acc, looks = sparse(server.address), []
 
-        def look_late(service):
-            held = held_bytes.fget(service)
+        def look_late(budget):
+            held = held_bytes.fget(budget)
             looks.append(held)
             if len(looks) == 3:  # the last one before the verdict
-                wait_until(lambda: service.retractable_since == float("inf"), "a round that is final")
+                wait_until(lambda: budget.retractable_since == float("inf"), "a round that is final")
             return held
 
         accept(acc, np.arange(20_000), rows)
         acc.take_grad(1)
-        monkeypatch.setattr(Service, "held_bytes", property(look_late))
+        monkeypatch.setattr(MemoryBudget, "held_bytes", property(look_late))
         assert run_thread(acc.apply_grad, np.arange(20_000), rows, local_step=None).result()
         assert len(looks) > 3
 
 
 def test_apply_that_does_not_wait_for_takes_is_refused_although_others_go_on_taking(tmp_path, monkeypatch, run_thread):
-    monkeypatch.setattr(Service, "retractable_since", property(lambda service: time.monotonic() - 0.1))
+    monkeypatch.setattr(MemoryBudget, "retractable_since", property(lambda _: time.monotonic() - 0.1))
     rows = np.ones((20_000, 4), np.float32)
     with gq.Server(tmp_path / "server", max_bytes=800_000) as server:
         acc = sparse(server.address)
@@ -337,13 +338,13 @@ def test_apply_is_not_refused_because_another_one_is_cut_off_while_it_looks_for_
         accept(acc, np.arange(19_000), rows)
         take = run_thread(acc.take_grad, 2)
         wait_until(lambda: service.rounds.all()[0].round._queue, "a waiting take")
-        other = client.client_of(server.address).check_out()
+        other = session.client_of(server.address).check_out()
         acc._target._sender.block(other, rows.nbytes, ApplyOptions(None))
-        held = service.held_bytes
+        held = service.budget.held_bytes
 
         def look_late(self, room):
             other.channel.close()
-            wait_until(lambda: service.held_bytes < held, "the end of the other one")
+            wait_until(lambda: service.budget.held_bytes < held, "the end of the other one")
             return expects_gradients(self, room)
 
         monkeypatch.setattr(MemoryBudget, "_expects_gradients", look_late)
@@ -389,7 +390,7 @@ def test_memory_of_a_taken_round_is_free_soon_although_its_taker_goes_on_asking(
         accept(acc, [0], ROWS[:1])
         acc.take_grad(1)
         wait_until(
-            lambda: acc.num_accumulated() == 0 and server._service.retractable_since == float("inf"),
+            lambda: acc.num_accumulated() == 0 and server._service.budget.retractable_since == float("inf"),
             "a round that is final",
         )
 
@@ -406,7 +407,7 @@ def test_blocked_apply_waits_until_a_take_makes_room(server, run_thread):
 
 @pytest.mark.parametrize("size", [100, 20_000], ids=["inline", "lent"])
 def test_apply_that_waits_for_its_server_and_then_for_its_round_has_one_timeout(monkeypatch, size):
-    def wait_until_it_is_late(self, link, hosted, handle, num_bytes, deadline, options):
+    def wait_until_it_is_late(self, peer, hosted, handle, num_bytes, deadline, options):
         deadline.at = 0.0
 
     rows = np.ones((20_000, 4), np.float32)

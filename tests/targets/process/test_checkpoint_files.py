@@ -268,7 +268,7 @@ def test_state_of_a_round_that_cannot_be_saved_is_returned_all_the_same(folder, 
 def test_state_whose_client_is_found_dead_as_it_is_packed_leaves_no_memory(folder, monkeypatch):
     def pack_and_lose(*arguments, original=handlers.pack):
         packed = original(*arguments)
-        for session in server._service._sessions.values():
+        for session in server._service.sessions._sessions.values():
             session.end()
         return packed
 

@@ -14,7 +14,7 @@ import pytest
 import gradquorum as gq
 from gradquorum.targets.process.client.session import Client
 from gradquorum.targets.process.client.target import ProcessTarget
-from gradquorum.targets.process.protocol import address as addresses
+from gradquorum.targets.process.protocol import address
 from gradquorum.targets.process.protocol.channel import BrokenChannel, Channel
 from gradquorum.targets.process.server.sessions import Session
 from gradquorum.targets.process.server.take import ServerTake
@@ -129,9 +129,9 @@ def test_take_does_not_wait_for_ever_behind_one_whose_event_loop_was_closed(clos
     wait_for_waiters(acc, 2)
     loop.close()
     accept(acc, [0], ROW)
-    for link in closing._service.links():
-        link._busy_since = link._busy_since and 0.0  # as if it had waited for long
-        link.beat()
+    for peer in closing._service.budget.peers:
+        peer.busy_since = peer.busy_since and 0.0  # as if it had waited for long
+        peer.send_heartbeat()
     assert behind.result().num_gradients == 1
     task._log_destroy_pending = False
 
@@ -140,7 +140,7 @@ def test_client_that_is_about_to_say_hello_while_the_server_closes_is_told(closi
     authenticate = Channel.authenticate
 
     def closing_first(channel, key):
-        wait_until(lambda: closing._service._links, "a connection")
+        wait_until(lambda: closing._service.budget.peers, "a connection")
         run_thread(closing.close)
         wait_until(lambda: closing._service.closing, "a server that closes")
         authenticate(channel, key)
@@ -220,8 +220,8 @@ def test_dial_when_the_queue_is_full_waits_for_its_turn(full, monkeypatch):
         naps.append(seconds)
         listener.accept()[0].close()
 
-    monkeypatch.setattr(addresses.time, "sleep", accept_one)
-    with addresses.dial(path) as sock:
+    monkeypatch.setattr(address.time, "sleep", accept_one)
+    with address.dial(path) as sock:
         assert sock.getpeername() == path
     assert len(naps) >= 1
 
@@ -229,10 +229,10 @@ def test_dial_when_the_queue_is_full_waits_for_its_turn(full, monkeypatch):
 def test_dial_when_the_queue_stays_full_is_unavailable_after_the_deadline(full, monkeypatch):
     path, _ = full
     now = [0.0]
-    monkeypatch.setattr(addresses, "monotonic", lambda: now[0])
-    monkeypatch.setattr(addresses.time, "sleep", lambda seconds: now.append(now.pop() + 7.0))
+    monkeypatch.setattr(address, "monotonic", lambda: now[0])
+    monkeypatch.setattr(address.time, "sleep", lambda seconds: now.append(now.pop() + 7.0))
     with pytest.raises(gq.UnavailableError, match="no server"):
-        addresses.dial(path)
+        address.dial(path)
     assert 30 <= now[0] < 45
 
 
@@ -362,9 +362,9 @@ def test_round_whose_last_handle_was_dropped_ends_although_its_process_makes_no_
 
 def test_session_goes_on_although_the_release_of_a_dropped_handle_takes_long(closing):
     acc = sparse(closing.address)
-    (anchor,) = [link for link in closing._service.links() if link._is_anchor]
-    anchor._busy_since = 0.0
-    anchor.beat()  # to whoever has waited for so long
+    (anchor,) = [peer for peer in closing._service.budget.peers if peer.is_anchor]
+    anchor.busy_since = 0.0
+    anchor.send_heartbeat()  # to whoever has waited for so long
     assert acc._target._client.alive
 
 

@@ -313,6 +313,6 @@ def test_memory_of_applies_that_fail_because_of_a_checkpoint_is_used_again(folde
         for _ in range(5):
             with pytest.raises(gq.UnavailableError if why == "disk" else gq.InvalidArgumentError):
                 apply(acc, *gradient, worker="a" if why == "disk" else "\ud800")
-            held.append(server._service.memory.num_bytes)
+            held.append(server._service.budget.memory.num_bytes)
         monkeypatch.undo()
     assert held == held[:1] * 5

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.targets.process.client import session as client
+from gradquorum.targets.process.client import session
 from gradquorum.targets.process.protocol import channel
 from gradquorum.targets.process.server.registry import RoundRegistry
 from tests.support import TIMEOUT, accept, wait_for_waiters, wait_until
@@ -45,7 +45,7 @@ def test_round_of_a_take_that_has_returned_does_not_come_again_when_its_taker_is
         acc = server.accumulator("float32", (5, 1), "emb")
         accept(acc, [0], [1.0])
         assert exit_code(start(children.take_then_die, server.address, "emb")) == -signal.SIGKILL
-        wait_until(lambda: not server._service.links(), "the end of its connections")
+        wait_until(lambda: not server._service.budget.peers, "the end of its connections")
         assert (acc.global_step, acc.num_undelivered) == (1, 0)
 
 
@@ -57,10 +57,10 @@ def test_round_of_a_killed_taker_outlives_the_last_worker(tmp_path):
         connection.send("apply")
         assert hear(connection) == 0
         assert exit_code(start(children.take_and_die, server.address, "emb", "Acknowledge")) == -signal.SIGKILL
-        wait_until(lambda: len(server._service.links()) == 2, "the end of the taker's connections")
+        wait_until(lambda: len(server._service.budget.peers) == 2, "the end of the taker's connections")
         connection.send(None)
         assert exit_code(worker) == 0
-        wait_until(lambda: not server._service.links(), "the end of the worker's connections")
+        wait_until(lambda: not server._service.budget.peers, "the end of the worker's connections")
         assert server.accumulator("float32", (5, 1), "emb").take_grad(1, timeout=0).workers == ("w",)
 
 
@@ -76,14 +76,14 @@ def test_round_that_arrived_without_the_server_knowing_is_logged_and_is_what_the
     other, connection = start_connected(children.be_worker, server.address, name, "w")
     assert hear(connection) == "joined"  # so that the round outlives this process's session
     accept(acc, [0], ROWS[:1])
-    send = client.Client.send
+    send = session.Client.send
 
     def breaking(self, connection, message):
         if type(message).__name__ == "Acknowledge":
             connection.channel.shut_down()
         send(self, connection, message)
 
-    monkeypatch.setattr(client.Client, "send", breaking)
+    monkeypatch.setattr(session.Client, "send", breaking)
     np.testing.assert_array_equal(acc.take_grad(1).values, ROWS[:1])
     assert "a round has arrived, but its server may not know" in caplog.text
     monkeypatch.undo()
@@ -99,7 +99,7 @@ def test_round_is_not_lost_when_a_signal_handler_asks_the_server_before_it_raise
     acc = sparse(server.address, shared_name=name)
     others = [sparse(server.address) for _ in range(num_dropped)]
     accept(acc, [0], ROWS[:1])
-    check_in, asked = client.Client.check_in, []
+    check_in, asked = session.Client.check_in, []
 
     def interrupted(self, connection):
         check_in(self, connection)
@@ -108,7 +108,7 @@ def test_round_is_not_lost_when_a_signal_handler_asks_the_server_before_it_raise
         asked.append((acc.num_accumulated(), acc.global_step))
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(client.Client, "check_in", interrupted)
+    monkeypatch.setattr(session.Client, "check_in", interrupted)
     with pytest.raises(KeyboardInterrupt):
         acc.take_grad(1)
     assert asked == [(0, 1)]
@@ -130,10 +130,10 @@ def test_taker_killed_while_it_waits_leaves_its_turn_to_the_next(server, name, r
 @pytest.mark.parametrize("num_rows", [1, 1000], ids=["small", "large"])
 def test_h4_worker_killed_between_copy_and_commit_has_added_nothing_and_its_memory_is_freed(server, name, num_rows):
     acc = sparse(server.address, shared_name=name)
-    before = server._service.held_bytes
+    before = server._service.budget.held_bytes
     process = start(children.apply_and_die, server.address, name, num_rows, "Apply")
     assert exit_code(process) == -signal.SIGKILL
-    wait_until(lambda: server._service.held_bytes == before, "the memory")
+    wait_until(lambda: server._service.budget.held_bytes == before, "the memory")
     assert (acc.num_accumulated(), acc.global_step) == (0, 0)
 
 
@@ -153,8 +153,8 @@ def test_apply_judged_while_its_process_is_found_dead_does_not_bring_the_worker_
         kept = server.accumulator("float32", (5, 1), "emb")
         acc = gq.attach("emb", server.address)
         accept(acc, [0], [1.0], worker="w")
-        (session,) = server._service._sessions.values()
-        hosted, handle = session.get(0)
+        (joined,) = server._service.sessions._sessions.values()
+        hosted, handle = joined.get(0)
         steps = []
 
         def judging_around(name):
@@ -173,7 +173,7 @@ def test_apply_judged_while_its_process_is_found_dead_does_not_bring_the_worker_
 
         judging_around("lose")
         judging_around("end_lease")
-        client.client_of(server.address)._end(channel.BrokenChannel("as if it had died"))
+        session.client_of(server.address)._end(channel.BrokenChannel("as if it had died"))
         wait_until(lambda: len(steps) == 2, "the end of the session")
         assert kept.num_workers == 0
 
@@ -239,6 +239,6 @@ def test_round_without_a_name_ends_with_the_process_that_had_it(tmp_path):
         accs = [sparse(server.address), sparse(server.address, shared_name="emb")]
         for acc in accs:
             accept(acc, np.arange(1000), ROWS)
-        client.client_of(server.address)._end(channel.BrokenChannel("as if it had died"))
+        session.client_of(server.address)._end(channel.BrokenChannel("as if it had died"))
         wait_until(lambda: len(server._service.rounds.all()) == 1, "the end of the round that nobody can reach")
         assert gq.attach("emb", server.address).num_accumulated() == 1

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.targets.process.client import session as client
+from gradquorum.targets.process.client import session
 from gradquorum.targets.process.protocol import channel
 from tests.support import TIMEOUT, accept, wait_until
 from tests.targets.process import children
@@ -62,7 +62,7 @@ def drop_first(monkeypatch, count):
 
 
 def test_client_too_slow_to_prove_its_key_tries_again(monkeypatch):
-    monkeypatch.setattr(client, "AUTHENTICATE_SECONDS", 0.0)  # any client counts as slow
+    monkeypatch.setattr(session, "AUTHENTICATE_SECONDS", 0.0)  # any client counts as slow
     drop_first(monkeypatch, 3)
     with gq.Server() as server, sparse(server.address) as acc:
         assert acc.num_accumulated() == 0
@@ -75,8 +75,8 @@ def test_client_that_is_dropped_at_once_does_not_try_again(monkeypatch):
 
 
 def test_client_that_is_dropped_again_and_again_gives_up(monkeypatch):
-    monkeypatch.setattr(client, "AUTHENTICATE_SECONDS", 0.0)
-    monkeypatch.setattr(client, "ANSWER_SECONDS", 0.5)
+    monkeypatch.setattr(session, "AUTHENTICATE_SECONDS", 0.0)
+    monkeypatch.setattr(session, "ANSWER_SECONDS", 0.5)
     drop_first(monkeypatch, 10**9)
     with gq.Server() as server, pytest.raises(gq.UnavailableError, match="cannot be reached"):
         sparse(server.address)
@@ -85,13 +85,13 @@ def test_client_that_is_dropped_again_and_again_gives_up(monkeypatch):
 @pytest.fixture
 def sent(monkeypatch):
     """The names of the messages that this process has sent, in order."""
-    names, send = [], client.Client.send
+    names, send = [], session.Client.send
 
     def sending(self, connection, message):
         send(self, connection, message)
         names.append(type(message).__name__)
 
-    monkeypatch.setattr(client.Client, "send", sending)
+    monkeypatch.setattr(session.Client, "send", sending)
     return names
 
 
@@ -142,7 +142,7 @@ def test_server_killed_under_a_call_that_waits_is_unavailable_at_once(hosts, run
 @pytest.mark.parametrize("what", WAITS)
 @pytest.mark.slow
 def test_server_that_stops_is_unavailable_when_the_deadline_has_passed(hosts, run_thread, sent, monkeypatch, what):
-    monkeypatch.setattr(client, "ANSWER_SECONDS", 2.0)
+    monkeypatch.setattr(session, "ANSWER_SECONDS", 2.0)
     process = hosts.start(2.0)
     call = start_waiting(run_thread, hosts.address, sent, what)
     os.kill(process.pid, signal.SIGSTOP)
@@ -156,7 +156,7 @@ def test_server_that_stops_holds_up_nobody_who_wants_another(hosts, run_thread):
     os.kill(process.pid, signal.SIGSTOP)
     wait_until(lambda: has_stopped(process), "a server that has stopped")
     stuck = run_thread(sparse, hosts.address)
-    wait_until(lambda: hosts.address in client._connecting._locks, "a thread that connects")
+    wait_until(lambda: hosts.address in session._connecting._locks, "a thread that connects")
     with gq.Server() as server:
         assert run_thread(sparse, server.address).result().num_accumulated() == 0
         assert stuck.running
@@ -180,7 +180,7 @@ READS = {"num_accumulated": lambda acc: acc.num_accumulated(), "global_step": la
 @pytest.mark.parametrize("what", [*CHANGES, *READS])
 @pytest.mark.slow
 def test_outcome_of_a_change_without_an_answer_is_not_known(hosts, monkeypatch, what):
-    monkeypatch.setattr(client, "ANSWER_SECONDS", 2.0)
+    monkeypatch.setattr(session, "ANSWER_SECONDS", 2.0)
     process = hosts.start(2.0)
     acc = sparse(hosts.address)
     os.kill(process.pid, signal.SIGSTOP)
@@ -192,7 +192,7 @@ def test_outcome_of_a_change_without_an_answer_is_not_known(hosts, monkeypatch, 
 
 @pytest.mark.slow
 def test_server_that_is_only_busy_is_waited_for(hosts, run_thread, monkeypatch):
-    monkeypatch.setattr(client, "ANSWER_SECONDS", 1.5)
+    monkeypatch.setattr(session, "ANSWER_SECONDS", 1.5)
     hosts.start(0.5)  # it says three times as often as it must that it is there, also on a busy machine
     acc = sparse(hosts.address)
     with pytest.raises(gq.DeadlineExceededError):
@@ -212,7 +212,7 @@ def test_server_is_not_taken_for_dead_because_this_process_was_held_up(server, m
 
     accept(acc, [0], ROWS[:1])
     monkeypatch.setattr(channel.Channel, "readable", readable_late)
-    monkeypatch.setattr(client, "monotonic", lambda: time.monotonic() + sum(late))
+    monkeypatch.setattr(session, "monotonic", lambda: time.monotonic() + sum(late))
     assert acc.take_grad(1).num_gradients == 1
     assert late
 
@@ -263,7 +263,7 @@ def test_client_that_can_open_no_more_files_is_told_so_and_its_session_goes_on(h
 
 @pytest.mark.slow
 def test_server_that_can_open_no_more_files_ends_no_session(hosts, run_thread, monkeypatch):
-    monkeypatch.setattr(client, "ANSWER_SECONDS", 2.0)
+    monkeypatch.setattr(session, "ANSWER_SECONDS", 2.0)
     process = hosts.start(2.0)
     with sparse(hosts.address) as acc:
         future = acc.submit_take(1)

@@ -15,10 +15,16 @@ if sys.platform == "linux":
     from gradquorum.core.inputs.validation import check_dense, check_sparse
     from gradquorum.targets.codec import from_worker, to_worker
     from gradquorum.targets.process.protocol import messages as m
-    from gradquorum.targets.process.protocol.codec import FROM_CLIENT, FROM_SERVER, encode
-    from gradquorum.targets.process.protocol.failures import to_error, to_failure
+    from gradquorum.targets.process.protocol.codec import (
+        FROM_CLIENT,
+        FROM_SERVER,
+        encode,
+        from_spec,
+        to_error,
+        to_failure,
+        to_spec,
+    )
     from gradquorum.targets.process.protocol.layout import arrays_of, gradient_parts, write
-    from gradquorum.targets.process.protocol.specs import from_spec, to_spec
     from gradquorum.targets.process.protocol.state import pack, unpack
 
 

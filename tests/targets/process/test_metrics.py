@@ -12,7 +12,7 @@ import urllib.request
 import pytest
 
 import gradquorum as gq
-from gradquorum.targets.process.client.overviews import look
+from gradquorum.targets.process.client.session import fetch_overviews
 from tests.support import STRICT_PYTHON, TIMEOUT, accept, wait_until
 
 prometheus_client = pytest.importorskip("prometheus_client")
@@ -59,7 +59,7 @@ def test_metrics_are_those_of_each_round(server, registry):
     acc.apply_grad([0], [[1.0]], local_step=0)
     accept(acc, [0], [1.0], worker="a")
     waiting = acc.submit_take(4)
-    wait_until(lambda: look(server.address)["emb"].num_required, "the take")
+    wait_until(lambda: fetch_overviews(server.address)["emb"].num_required, "the take")
     seen = values_of(registry, "emb")
     assert 0 < seen.pop("held_bytes") < 10_000
     assert seen == {

@@ -29,13 +29,13 @@ def in_its_thread(monkeypatch, acc, call):
     outcome = []
     answer = handlers.HANDLERS[Control]
 
-    def answer_and_call(link, message):
+    def answer_and_call(context, peer, message):
         try:
-            with link.session._lock:
+            with peer.session._lock:
                 outcome.append(call())
         except gq.GradQuorumError as error:
             outcome.append(error)
-        return answer(link, message)
+        return answer(context, peer, message)
 
     with monkeypatch.context() as patch:
         patch.setitem(handlers.HANDLERS, Control, answer_and_call)

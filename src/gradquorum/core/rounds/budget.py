@@ -48,25 +48,10 @@ class Budget:
             ResourceExhaustedError: the accumulator does not block, or no take can free enough memory.
             DeadlineExceededError: it is too late to wait.
         """
-        figures = f"{held_bytes} of max_bytes={self._max_bytes} bytes are held and the gradient needs {num_bytes}"
-        why = None
-        if self._max_bytes is not None and num_bytes > self._max_bytes:
-            why = "no take can make room for it"
-        elif not self._block:
-            why = "take the round first, or use on_full='block'"
-        elif stuck is not None:
-            why = f"no take can free memory: {stuck}"
-        if why is not None:
-            raise ResourceExhaustedError(
-                f"no room for the gradient: {figures}; {why}",
-                needed_bytes=num_bytes,
-                held_bytes=held_bytes,
-                max_bytes=self._max_bytes,
-            )
-        if deadline.passed:
-            raise DeadlineExceededError(
-                f"apply: no room within {deadline.timeout} s: {figures}", have=held_bytes, need=num_bytes
-            )
+        assert self._max_bytes is not None
+        why = why_refused(num_bytes, self._max_bytes, block=self._block, stuck=stuck)
+        usage = f"{held_bytes} of max_bytes={self._max_bytes} bytes are held"
+        check_may_wait(why, deadline, usage, needed_bytes=num_bytes, held_bytes=held_bytes, max_bytes=self._max_bytes)
         return self.add_waiter(handle)
 
     def add_waiter(self, handle: Handle) -> Waiter:
@@ -86,3 +71,38 @@ class Budget:
             CancelledError: the handle was closed meanwhile.
         """
         wait_in_line(waiter, self._line, self._lock, deadline)
+
+
+def why_refused(num_bytes: int, max_bytes: int, *, block: bool, stuck: str | None = None) -> str | None:
+    """Return why a gradient that does not fit now must not wait for memory, or None if it may.
+
+    `stuck` is the reason why no take can free memory, if there is one.
+    """
+    if num_bytes > max_bytes:
+        return "no take can make room for it"
+    if not block:
+        return "take the round first, or use on_full='block'"
+    return None if stuck is None else f"no take can free memory: {stuck}"
+
+
+def check_may_wait(
+    why: str | None, deadline: Deadline, usage: str, *, needed_bytes: int, held_bytes: int, max_bytes: int
+) -> None:
+    """Raise unless a gradient that does not fit may go on waiting. `usage` says in words how full the budget is.
+
+    Raises:
+        ResourceExhaustedError: `why`, a result of `why_refused`, is not None.
+        DeadlineExceededError: the deadline has passed.
+    """
+    figures = f"{usage} and the gradient needs {needed_bytes}"
+    if why is not None:
+        raise ResourceExhaustedError(
+            f"no room for the gradient: {figures}; {why}",
+            needed_bytes=needed_bytes,
+            held_bytes=held_bytes,
+            max_bytes=max_bytes,
+        )
+    if deadline.passed:
+        raise DeadlineExceededError(
+            f"apply: no room within {deadline.timeout} s: {figures}", have=held_bytes, need=needed_bytes
+        )

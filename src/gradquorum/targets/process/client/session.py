@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 import msgspec
 
 from gradquorum.core.errors import ClosedError, UnavailableError
+from gradquorum.core.rounds.records import Overview
 from gradquorum.core.system.clock import monotonic
 from gradquorum.core.system.threads import KeyLocks, after_other_threads
 from gradquorum.targets.futures import LongWait
@@ -21,8 +22,7 @@ from gradquorum.targets.process.client.connection import Connection
 from gradquorum.targets.process.protocol import messages as m
 from gradquorum.targets.process.protocol.address import as_path, check_key, dial, find_key, know_key, known_key
 from gradquorum.targets.process.protocol.channel import ANSWER_SECONDS, AUTHENTICATE_SECONDS, BrokenChannel, Channel
-from gradquorum.targets.process.protocol.codec import FROM_SERVER, encode, encode_request
-from gradquorum.targets.process.protocol.failures import to_error
+from gradquorum.targets.process.protocol.codec import FROM_SERVER, encode, encode_request, from_overviews, to_error
 from gradquorum.targets.process.protocol.reentrancy import check_outside
 
 _MAX_IDLE = 16
@@ -74,6 +74,16 @@ def connect_to(address: str | os.PathLike[str], authkey: bytes | None) -> str:
         know_key(path, before)
         raise
     return path
+
+
+def fetch_overviews(address: str | os.PathLike[str]) -> dict[str, Overview]:
+    """Return a monitoring snapshot of each round of a server, by shared name.
+
+    Raises:
+        UnavailableError: there is no server, or it rejects the key.
+        ClosedError: the server has been closed.
+    """
+    return from_overviews(client_of(address).call(m.GetOverviews()))
 
 
 def _after_fork() -> None:

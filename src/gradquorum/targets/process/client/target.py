@@ -28,17 +28,15 @@ from gradquorum.targets.interface import AbstractTarget
 from gradquorum.targets.process.client.apply import Sender
 from gradquorum.targets.process.client.connection import Connection
 from gradquorum.targets.process.client.session import Client, client_of
+from gradquorum.targets.process.client.state import receive_state, send_state
 from gradquorum.targets.process.client.take import Handover, ThreadedTake
 from gradquorum.targets.process.protocol import messages as m
 from gradquorum.targets.process.protocol.channel import BrokenChannel
-from gradquorum.targets.process.protocol.codec import encode
+from gradquorum.targets.process.protocol.codec import encode, from_spec, to_error, to_spec
 from gradquorum.targets.process.protocol.control import from_result, to_control
-from gradquorum.targets.process.protocol.failures import to_error
 from gradquorum.targets.process.protocol.layout import arrays_of
 from gradquorum.targets.process.protocol.memory import as_bytes
 from gradquorum.targets.process.protocol.reentrancy import is_inside, log_discarded
-from gradquorum.targets.process.protocol.specs import from_spec, to_spec
-from gradquorum.targets.process.protocol.state import receive_state, send_state
 
 T = TypeVar("T")
 

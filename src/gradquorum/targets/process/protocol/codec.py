@@ -2,10 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
 import msgspec
+import numpy as np
 from msgspec import Struct
 
-from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core import errors
+from gradquorum.core.engine import available_engines
+from gradquorum.core.errors import GradQuorumError, InvalidArgumentError, ResourceExhaustedError
+from gradquorum.core.inputs.specs import DenseSpec, Options, RoundSpec, SparseSpec
+from gradquorum.core.inputs.staleness import from_words, to_words
+from gradquorum.core.rounds.records import Overview
+from gradquorum.targets.codec import from_text, from_worker, to_text, to_worker
 from gradquorum.targets.process.protocol import messages as m
 
 FROM_CLIENT = msgspec.msgpack.Decoder(
@@ -48,6 +58,13 @@ FROM_SERVER = msgspec.msgpack.Decoder(
 encode = msgspec.msgpack.Encoder().encode
 _ALWAYS_READ_BYTES = 1 << 14
 """Every request that is shorter keeps all caps: an inline gradient is, and no group of too many members."""
+_MAX_CHARACTERS = m.MAX_TEXT_BYTES // 4
+
+_ERRORS: dict[str, type[GradQuorumError]] = {
+    name: found
+    for name in errors.__all__
+    if isinstance(found := getattr(errors, name), type) and issubclass(found, GradQuorumError)
+}
 
 
 def encode_request(message: Struct) -> bytes:
@@ -69,3 +86,117 @@ def encode_request(message: Struct) -> bytes:
                 "was sent to the server; take shorter names, or several groups"
             ) from None
     return data
+
+
+# Errors. Only this library's own classes travel, by name.
+
+
+def to_failure(error: BaseException) -> m.Failure:
+    """Return an error as it travels."""
+    if not isinstance(error, GradQuorumError):
+        if isinstance(error, MemoryError):
+            error = ResourceExhaustedError(f"the server has no memory: {error or 'allocation failed'}")
+        else:
+            error = GradQuorumError(f"the server failed: {type(error).__name__}: {error}")
+    name = next(cls.__name__ for cls in type(error).__mro__ if _ERRORS.get(cls.__name__) is cls)
+    numbers = {what: getattr(error, what) for what in error._numbers if what != "left"}
+    left = tuple(to_worker(worker) for worker in getattr(error, "left", ()))
+    return m.Failure(name, to_text(str(error)[:_MAX_CHARACTERS]), numbers, left)
+
+
+def to_error(failure: m.Failure) -> GradQuorumError:
+    """Return an error that has travelled, as it was."""
+    cls = _ERRORS.get(failure.error, GradQuorumError)
+    numbers: dict[str, Any] = {name: failure.numbers.get(name) for name in cls._numbers if name != "left"}
+    if "left" in cls._numbers:
+        numbers["left"] = tuple(from_worker(worker) for worker in failure.left)
+    return cls(from_text(failure.message), **numbers)
+
+
+# Specs
+
+
+def to_spec(spec: RoundSpec) -> m.Spec:
+    """Return the spec of a round as it travels.
+
+    Raises:
+        InvalidArgumentError: it weighs late gradients by a function of the user's.
+    """
+    members = tuple(
+        m.MemberSpec(
+            to_text(name),
+            isinstance(member, SparseSpec),
+            to_text(member.dtype.name),
+            member.shape,
+            to_text(member.reduction_type),
+        )
+        for name, member in spec.members.items()
+    )
+    options = spec.options._asdict()
+    staleness = to_words(options.pop("staleness"))
+    words = {name: value.name if isinstance(value, np.dtype) else value for name, value in options.items()}
+    return m.Spec(to_text(spec.kind), members, words, staleness)
+
+
+def from_spec(spec: m.Spec) -> RoundSpec:
+    """Return the spec of a round that has travelled, checked as that of a local one is.
+
+    Raises:
+        InvalidArgumentError: there can be no such round.
+    """
+    unknown = set(spec.options) - (set(Options._fields) - {"staleness"})
+    if unknown:
+        raise InvalidArgumentError(f"options: expected those of this release, got {sorted(unknown)}")
+    if not spec.members:
+        raise InvalidArgumentError("members: expected at least one")
+    members: dict[str, SparseSpec | DenseSpec] = {}
+    for member in spec.members:
+        kind = SparseSpec if member.sparse else DenseSpec
+        reduction: Any = from_text(member.reduction_type)
+        members[from_text(member.name)] = kind(from_text(member.dtype), member.shape, reduction)
+    return RoundSpec(from_text(spec.kind), members, Options(staleness=from_words(spec.staleness), **spec.options))
+
+
+def to_json(spec: RoundSpec) -> str | None:
+    """Return the spec of a round as text for a file; None if it weighs late gradients by a function of the user's."""
+    try:
+        return msgspec.json.encode(to_spec(spec)).decode()
+    except InvalidArgumentError:
+        return None
+
+
+def from_json(text: str) -> RoundSpec:
+    """Return the spec that `to_json` has written; an engine that is not here, which gave the same bits, is left out.
+
+    Raises:
+        InvalidArgumentError: it is none, or there can be no such round.
+    """
+    try:
+        spec = msgspec.json.decode(text, type=m.Spec)
+        if spec.options.get("engine") not in available_engines():
+            spec.options.pop("engine", None)
+        return from_spec(spec)
+    except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
+        raise InvalidArgumentError(f"spec: expected that of a round: {error}") from error
+
+
+# Overviews
+
+
+def to_overviews(overviews: Mapping[str, Overview]) -> m.Overviews:
+    """Encode the monitoring snapshots of rounds, by shared name."""
+    rounds = []
+    for name, overview in overviews.items():
+        workers, missing = tuple(map(to_worker, overview.workers)), tuple(map(to_worker, overview.missing))
+        rounds.append((to_text(name), overview._replace(workers=(), missing=()), workers, missing))
+    return m.Overviews(tuple(rounds))
+
+
+def from_overviews(reply: m.Overviews) -> dict[str, Overview]:
+    """Decode the result of `to_overviews`."""
+    return {
+        from_text(name): overview._replace(
+            workers=tuple(map(from_worker, workers)), missing=tuple(map(from_worker, missing))
+        )
+        for name, overview, workers, missing in reply.rounds
+    }

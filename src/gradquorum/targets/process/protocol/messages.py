@@ -13,6 +13,7 @@ from typing import Annotated, Any
 from msgspec import Meta, Struct
 
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.rounds.records import Overview
 
 VERSION = 2
 """Of the protocol. Client and server of different versions part at once, and say so."""
@@ -327,27 +328,11 @@ class Reclaimed(_Message, tag=47):
     """Blocks that are no more."""
 
 
-class Overview(_Message):
-    """What there is to see of one round: see `rounds.records.Overview`."""
-
-    shared_name: Text
-    step: Int64
-    published_step: Int64
-    num_gradients: Size
-    num_required: Size | None
-    num_stale: Size
-    num_stale_ever: Size
-    num_taken_ever: Size
-    num_undelivered: Size
-    num_bytes: Size
-    workers: tuple[Text, ...]
-    missing: tuple[Text, ...]
-
-
 class Overviews(_Message, tag=48):
-    """What there is to see of all rounds."""
+    """Monitoring snapshots of all rounds."""
 
-    rounds: tuple[Overview, ...]
+    rounds: tuple[tuple[Text, Overview, tuple[Text, ...], tuple[Text, ...]], ...]
+    """Shared name, overview, and apart from it its `workers` and `missing`, whose names need encoding."""
 
 
 def check(condition: bool, words: str) -> None:

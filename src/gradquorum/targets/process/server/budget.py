@@ -1,135 +1,163 @@
-"""Room in a server: an apply waits until takes have made some, or hears why none will.
+"""Server-wide memory budget. An apply blocks until a take frees memory, or raises if none can.
 
-Nobody waits with a gradient in a block, which would keep room from others that wait.
-
-What a single round may hold is the round's own affair: see `gradquorum.core.rounds.budget`.
+An apply waits before it gets a block of shared memory, so waiting applies hold no memory that others wait for. The
+budget of a single round is separate: see `gradquorum.core.rounds.budget`.
 """
 
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING
 
-from gradquorum.core.errors import CancelledError, DeadlineExceededError, ResourceExhaustedError
+from gradquorum.core.errors import CancelledError
+from gradquorum.core.rounds.budget import check_may_wait, why_refused
 from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import Deadline, monotonic
+from gradquorum.core.system.threads import SignalSafeEvent
 from gradquorum.targets.process.protocol.channel import BrokenChannel
-from gradquorum.targets.process.server.registry import HostedRound
-
-if TYPE_CHECKING:
-    from gradquorum.targets.process.server.connection import Link
-    from gradquorum.targets.process.server.service import Service
+from gradquorum.targets.process.protocol.memory import SharedMemory
+from gradquorum.targets.process.server.buffers import BufferPool
+from gradquorum.targets.process.server.peer import Peer
+from gradquorum.targets.process.server.registry import HostedRound, RoundRegistry
 
 _POLL_SECONDS = 0.05
-_SETTLE_SECONDS = 0.01
+_RETRACTABLE_POLL_SECONDS = 0.01
+"""The interval while a delivered round is about to become final and free its memory."""
 
 
 class MemoryBudget:
-    """How much a server may hold, and who waits to add to it.
+    """Counts the memory of a server's rounds and peers, and applies backpressure at `max_bytes`.
 
-    Guarded by ``_looking``: ``_full``. One thread looks at a time. If it finds room, it leaves ``wanting`` before the
-    next one looks, which then knows that a gradient is on its way.
+    Guarded by ``_peers_lock``: ``_orphaned`` and ``peers``, which is replaced whole and may be read without the lock.
+    Guarded by ``_poll_lock``: ``_known_full``. One thread polls at a time. If it finds room, it leaves ``waiting``
+    before the next one polls, which then knows that a gradient is on its way.
     """
 
-    def __init__(self, server: Service, max_bytes: int | None) -> None:
+    def __init__(self, rounds: RoundRegistry, max_bytes: int | None, server_ended: SignalSafeEvent) -> None:
         self.max_bytes = max_bytes
-        self._server = server
-        self._looking = threading.Lock()
-        self._full = 0.0, 0
-        """A moment, and bytes: until then nobody who waits for so many or more needs to look, as somebody just has."""
-        self.waiting: dict[Link, int] = {}
-        """Those that wait, and for how many bytes. To set or pop one needs no lock."""
+        self.memory = SharedMemory()
+        self.peers: frozenset[Peer] = frozenset()
+        """The open connections."""
+        self.waiting: dict[Peer, int] = {}
+        """The bytes that each blocked apply needs. Setting or popping an entry needs no lock."""
+        self._rounds = rounds
+        self._server_ended = server_ended
+        self._peers_lock = threading.RLock()
+        self._orphaned: list[BufferPool] = []
+        """Pools of closed connections in which rounds still held gradients."""
+        self._poll_lock = threading.Lock()
+        self._known_full = 0.0, 0
+        """A time and a size from the last poll: until that time, applies of at least that size skip their own poll."""
+
+    # Accounting
+
+    def add_peer(self, peer: Peer) -> None:
+        """Count the memory of a new connection."""
+        with self._peers_lock:
+            self.peers |= {peer}
+
+    def remove_peer(self, peer: Peer) -> None:
+        """Forget a closed connection. Its blocks count for as long as rounds hold them."""
+        with self._peers_lock:
+            self.peers -= {peer}
+            self._orphaned = [pool for pool in (*self._orphaned, peer.buffers) if pool.lent_bytes]
+
+    @property
+    def held_bytes(self) -> int:
+        """Shared memory, plus the gradients that rounds hold outside of it."""
+        gradients = sum(peer.take.retractable_bytes for peer in self.peers)
+        gradients += sum(hosted.round.held_bytes for hosted in self._rounds.all())
+        with self._peers_lock:
+            pools = [*(peer.buffers for peer in self.peers), *self._orphaned]
+        lent = sum(pool.lent_bytes for pool in pools)  # after the rounds: a gradient that comes meanwhile counts once
+        return self.memory.num_bytes + max(gradients - lent, 0)
+
+    @property
+    def retractable_since(self) -> float:
+        """When the oldest take that can still be retracted was acknowledged; infinite if there is none."""
+        return min((peer.take.acknowledged_at for peer in self.peers if peer.take.acknowledged), default=float("inf"))
 
     def has(self, num_bytes: int) -> bool:
-        """Return whether the server may hold so much more."""
-        return self.max_bytes is None or self._server.held_bytes + num_bytes <= self.max_bytes
+        """Return whether so many more bytes fit."""
+        return self.max_bytes is None or self.held_bytes + num_bytes <= self.max_bytes
+
+    def reclaim(self) -> None:
+        """Free the blocks of gradients that have been merged."""
+        for peer in self.peers:
+            peer.buffers.reclaim()
+
+    def recall(self) -> None:
+        """Free the idle blocks that clients keep for future gradients."""
+        for peer in self.peers:
+            peer.buffers.recall()
+
+    # Backpressure
 
     def wait(
-        self,
-        link: Link,
-        hosted: HostedRound,
-        handle: Handle,
-        num_bytes: int,
-        deadline: Deadline,
-        options: ApplyOptions,
+        self, peer: Peer, hosted: HostedRound, handle: Handle, num_bytes: int, deadline: Deadline, options: ApplyOptions
     ) -> None:
-        """Wait until the server may hold so much more, if the round's spec says that one waits.
-
-        A gradient that the round will drop, as the terms tell, needs no room.
+        """Return once so many more bytes fit, or `options` show that the round will drop the gradient anyway.
 
         Raises:
-            ResourceExhaustedError: there is no room, and the round does not wait, or no take can free enough.
-            DeadlineExceededError: it is too late to wait.
+            ResourceExhaustedError: they do not fit, and the round does not block or no take can free enough.
+            DeadlineExceededError: the deadline has passed.
             CancelledError: the handle was closed meanwhile.
             BrokenChannel: the client has given up.
         """
         if self.has(num_bytes):
             return
-        # Who does not wait for takes may have to wait for those that have ended, but not for one after the other.
-        settled_at = float("inf") if hosted.spec.options.on_full == "block" else monotonic()
+        # Even a non-blocking apply waits for takes that were acknowledged before it came, but not for later ones.
+        cutoff = float("inf") if hosted.spec.options.on_full == "block" else monotonic()
         try:
             while not hosted.round.drops(options.local_step, options.worker, options.sequence):
-                seconds = self._look(link, hosted, num_bytes, deadline, settled_at)
+                seconds = self._poll(peer, hosted, num_bytes, deadline, cutoff)
                 if seconds is None:
                     return
-                self._server.wait(seconds)
-                if handle.closed:  # first: a server that closes ends what it receives
+                self._server_ended.wait(seconds)
+                if handle.closed:  # checked first: a closing server also shuts the channel down
                     raise CancelledError("apply was cancelled while it waited for room")
-                if link.channel.at_end:  # what the client gave up must not count
+                if peer.channel.at_end:  # an apply that the client gave up must not count
                     raise BrokenChannel("the client has given up")
         finally:
-            self.waiting.pop(link, None)
+            self.waiting.pop(peer, None)
 
-    def _look(
-        self, link: Link, hosted: HostedRound, num_bytes: int, deadline: Deadline, settled_at: float
-    ) -> float | None:
-        """Return None if there is room, else after how many seconds to look again; the errors are those of `wait`."""
-        server, most = self._server, self.max_bytes
-        assert most is not None
-        with self._looking:
-            until, too_many = self._full
-            if link in self.waiting and num_bytes >= too_many and not deadline.passed and monotonic() < until:
+    def _poll(self, peer: Peer, hosted: HostedRound, num_bytes: int, deadline: Deadline, cutoff: float) -> float | None:
+        """Return None if the bytes fit, else the seconds until the next poll. Raises like `wait`."""
+        limit = self.max_bytes
+        assert limit is not None
+        with self._poll_lock:
+            until, too_many = self._known_full
+            if peer in self.waiting and num_bytes >= too_many and not deadline.passed and monotonic() < until:
                 return deadline.left(_POLL_SECONDS)
-            self._full = 0.0, 0
-            self.waiting[link] = num_bytes
-            versions = server.rounds.versions
-            # A round that has arrived, and may still be given back, frees memory soon, or has done so when we look.
-            is_settling = num_bytes <= most and not deadline.passed and server.retractable_since < settled_at
-            for free in (server.reclaim, server.recall):
+            self._known_full = 0.0, 0
+            self.waiting[peer] = num_bytes
+            versions = self._rounds.versions
+            # Read before the bytes: a retractable round frees its memory soon, or has done so when they are counted.
+            frees_soon = num_bytes <= limit and not deadline.passed and self.retractable_since < cutoff
+            for free in (self.reclaim, self.recall):
                 free()
-                held = server.held_bytes
-                if held + num_bytes <= most:
-                    del self.waiting[link]
+                held = self.held_bytes
+                if held + num_bytes <= limit:
+                    del self.waiting[peer]
                     return None
-            if is_settling:
-                self._full = monotonic() + _SETTLE_SECONDS, num_bytes
-                return _SETTLE_SECONDS
-            why = None
-            if num_bytes > most:
-                why = "no take can make room for it"
-            elif hosted.spec.options.on_full != "block":
-                why = "take the round first, or use on_full='block'"
-            elif not self._expects_gradients(most - held):
-                stuck = {other: other.round.why_stuck() for other in server.rounds.all() if other.round.held_bytes}
-                if versions != server.rounds.versions or held > server.held_bytes:
-                    return 0.0  # what was seen may never have been so at one moment
+            if frees_soon:
+                self._known_full = monotonic() + _RETRACTABLE_POLL_SECONDS, num_bytes
+                return _RETRACTABLE_POLL_SECONDS
+            why = why_refused(num_bytes, limit, block=hosted.spec.options.on_full == "block")
+            if why is None and not self._expects_gradients(limit - held):
+                stuck = {other: other.round.why_stuck() for other in self._rounds.all() if other.round.held_bytes}
+                if versions != self._rounds.versions or held > self.held_bytes:
+                    return 0.0  # these reads were no consistent snapshot
                 if stuck and None not in stuck.values():
-                    why = f"no take can free memory: {stuck.get(hosted) or next(iter(stuck.values()))}"
+                    reason = stuck.get(hosted) or next(iter(stuck.values()))
+                    why = why_refused(num_bytes, limit, block=True, stuck=reason)
             if why is None:
-                self._full = monotonic() + _POLL_SECONDS, num_bytes
-        figures = f"the server holds {held} of max_bytes={most} bytes and the gradient needs {num_bytes}"
-        if why is not None:
-            raise ResourceExhaustedError(
-                f"no room for the gradient: {figures}; {why}", needed_bytes=num_bytes, held_bytes=held, max_bytes=most
-            )
-        if deadline.passed:
-            raise DeadlineExceededError(
-                f"apply: no room within {deadline.timeout} s: {figures}", have=held, need=num_bytes
-            )
+                self._known_full = monotonic() + _POLL_SECONDS, num_bytes
+        usage = f"the server holds {held} of max_bytes={limit} bytes"
+        check_may_wait(why, deadline, usage, needed_bytes=num_bytes, held_bytes=held, max_bytes=limit)
         return deadline.left(_POLL_SECONDS)
 
-    def _expects_gradients(self, room: int) -> bool:
-        """Return whether gradients are on their way to a round. Those that wait for more bytes than that are not."""
-        wanting = self.waiting.copy()
-        return any(link.is_offering and wanting.get(link, room) <= room for link in self._server.links())
+    def _expects_gradients(self, free_bytes: int) -> bool:
+        """Return whether a gradient is on its way to a round. One that waits for more than `free_bytes` is not."""
+        waiting = self.waiting.copy()
+        return any(peer.is_applying and waiting.get(peer, free_bytes) <= free_bytes for peer in self.peers)

@@ -19,7 +19,7 @@ from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.targets.checkpoint_folder import file_name, is_same_file, remove_durably, shared_name_of, try_lock
 from gradquorum.targets.interface import PRIVATE
-from gradquorum.targets.process.protocol.specs import from_json, to_json
+from gradquorum.targets.process.protocol.codec import from_json, to_json
 
 _LOCK_NAME = ".gradquorum.lock"
 _MAX_NAME_BYTES = 255
@@ -182,9 +182,7 @@ class RoundFile:
         with self._lock:
             version = host.round.version  # what changes from here on is saved the next time, perhaps twice
             if version != self._version and not self._is_over:
-                state = host.state(
-                    own_handle
-                )  # first: a server that has ended has no folder, but its rounds are closed
+                state = host.state(own_handle)  # first: after the server's end this raises ClosedError
                 self._check_folder()
                 write_checkpoint(self.path, state, spec=to_json(host.spec), mode=0o600)
                 self._version = version

@@ -10,6 +10,7 @@ import threading
 import weakref
 from queue import Empty, SimpleQueue
 
+from gradquorum.core.checkpoint.header import check_worker_can_be_saved
 from gradquorum.core.errors import ClosedError, GradQuorumError, InvalidArgumentError
 from gradquorum.core.host.compaction import Compactor
 from gradquorum.core.host.host import RoundHost
@@ -19,6 +20,7 @@ from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.waiters import Handle, RLock
 from gradquorum.core.system.background import background
 from gradquorum.core.system.clock import monotonic
+from gradquorum.targets.codec import from_worker
 from gradquorum.targets.interface import PRIVATE
 from gradquorum.targets.leases import LeaseTable
 from gradquorum.targets.local import LocalTarget
@@ -72,6 +74,13 @@ class HostedRound:
 
         if file is not None and file.exists:
             file.restore(self.host, own_handle)
+
+    def read_worker(self, encoded: bytes) -> Worker:
+        """Decode a worker's name. A round with checkpoints refuses a name that they cannot hold."""
+        worker = from_worker(encoded)
+        if self.file is not None:
+            check_worker_can_be_saved(worker)
+        return worker
 
     def save(self) -> bool:
         """Save the round if it has changed; False if it is not kept.

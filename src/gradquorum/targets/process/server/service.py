@@ -6,7 +6,6 @@ import contextlib
 import errno
 import functools
 import os
-import secrets
 import socket
 import threading
 import time
@@ -14,7 +13,7 @@ import weakref
 from collections.abc import Callable
 from multiprocessing import util
 
-from gradquorum.core.errors import ClosedError, InvalidArgumentError
+from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.system.background import background
 from gradquorum.core.system.clock import monotonic
@@ -22,13 +21,13 @@ from gradquorum.core.system.threads import Daemon, SignalSafeEvent, after_other_
 from gradquorum.targets.process.protocol import reentrancy
 from gradquorum.targets.process.protocol.address import Address
 from gradquorum.targets.process.protocol.channel import HEARTBEAT_SECONDS, Channel
-from gradquorum.targets.process.protocol.memory import SharedMemory
 from gradquorum.targets.process.server.budget import MemoryBudget
-from gradquorum.targets.process.server.buffers import BufferPool
 from gradquorum.targets.process.server.checkpoints import Checkpoints
-from gradquorum.targets.process.server.connection import Link
+from gradquorum.targets.process.server.connection import Connection
+from gradquorum.targets.process.server.context import ServerContext
+from gradquorum.targets.process.server.peer import Peer
 from gradquorum.targets.process.server.registry import HostedTarget, RoundRegistry
-from gradquorum.targets.process.server.sessions import Session
+from gradquorum.targets.process.server.sessions import SessionTable
 
 _NO_DESCRIPTOR_SECONDS = 0.1
 _QUIET_SECONDS = 0.001
@@ -54,8 +53,8 @@ os.register_at_fork(after_in_child=_after_fork)
 class Service:
     """The rounds, the connections and the threads of a server. Arguments are those of `gradquorum.Server`, checked.
 
-    Guarded by ``_lock``: ``_links``, ``_left``, ``_sessions`` and ``closing`` (may be read without). Who closes lets go
-    of ``_checkpoints``. Nothing else but ``_threads`` and ``_is_being_closed`` changes after `__init__`.
+    ``_lock`` orders the start of a connection with the start of `close`, so that `close` waits for every connection.
+    Only ``_checkpoints`` (dropped by `close`), ``_threads`` and ``_is_being_closed`` change after `__init__`.
     """
 
     def __init__(
@@ -66,28 +65,18 @@ class Service:
         checkpoint: str | os.PathLike[str] | None,
         checkpoint_every: float,
     ) -> None:
-        self.budget = MemoryBudget(self, max_bytes)
-        self.keeps = checkpoint is not None
-        """Whether rounds are saved."""
-        self.keeps_each = checkpoint is not None and checkpoint_every == 0
-        """Whether each change is saved before the client hears of it."""
         self._save_every = checkpoint_every or _SAVE_REST_SECONDS
-        self.memory = SharedMemory()
         self._ended = SignalSafeEvent()
         self._lock = threading.RLock()  # a signal handler may close what its thread is closing
-        self._links: set[Link] = set()
-        self._left: list[BufferPool] = []
-        """Of connections that have ended: those that rounds still held then."""
-        self._sessions: dict[bytes, Session] = {}
         self._threads: set[int] = set()
         """The numbers of those of the server. `add` and `discard` need no lock."""
-        self.closing = False
-        """Whether it has been closed."""
         self._is_being_closed = False
         self._checkpoints = None if checkpoint is None else Checkpoints(checkpoint)
         try:
-            _services.add(self)
             self.rounds = RoundRegistry(self._checkpoints)
+            self.sessions = SessionTable(self.rounds)
+            self.budget = MemoryBudget(self.rounds, max_bytes, self._ended)
+            _services.add(self)
             self.rounds.restore_all()
             self._address = Address(address, authkey)
         except BaseException:
@@ -95,12 +84,20 @@ class Service:
             raise
         try:
             self._finalizer = util.Finalize(None, after_other_threads, (self.close,), exitpriority=1)
+            self._context = ServerContext(
+                self.rounds,
+                self.sessions,
+                self.budget,
+                self._address.key,
+                has_checkpoints=checkpoint is not None,
+                saves_each_change=checkpoint is not None and checkpoint_every == 0,
+            )
             reentrancy.remember(self.address, self._is_inside)
             works = [(self._accept, "accept"), (self._send_heartbeats, "heartbeat")]
             if self._checkpoints is not None:
                 works.append((self._save_periodically, "checkpoint"))
             for work, name in works:
-                self.thread(work, name).start()
+                self._thread(work, name).start()
             background.start()
         except BaseException:
             self.close()
@@ -126,9 +123,7 @@ class Service:
     def _close(self) -> int:
         with self._lock:
             # Before any conversation ends: who then finds its connection or the socket gone knows that all is well.
-            for session in () if self.closing else self._sessions.values():
-                session.say_bye()
-            self.closing = True
+            self.sessions.close()
         try:
             self._drain()
         finally:  # also after Ctrl-C
@@ -146,21 +141,21 @@ class Service:
         """Let nobody begin anything new, and wait a while for what is on its way."""
         self._address.remove()
         self.rounds.close_all()
-        for link in self.links():
-            link.finish()
+        for peer in self.budget.peers:
+            peer.finish()
         deadline = monotonic() + _CLOSE_SECONDS
-        for link in self.links():
-            link.thread.join(max(deadline - monotonic(), 0.0))
-        for link in self.links():
-            link.channel.shut_down()
-            link.thread.join(1.0)
+        for peer in self.budget.peers:
+            peer.thread.join(max(deadline - monotonic(), 0.0))
+        for peer in self.budget.peers:
+            peer.channel.shut_down()
+            peer.thread.join(1.0)
         while self.rounds.num_in_flight and monotonic() < deadline:  # to threads of this process
             time.sleep(_QUIET_SECONDS)
 
     @property
-    def key(self) -> bytes:
-        """What clients must know."""
-        return self._address.key
+    def closing(self) -> bool:
+        """Whether `close` has been called."""
+        return self.sessions.closed
 
     def open(self, spec: RoundSpec | None, shared_name: str) -> HostedTarget:
         """Return a handle of this process."""
@@ -168,71 +163,9 @@ class Service:
             raise InvalidArgumentError("target: this server belongs to the parent process; use its address")
         return HostedTarget(self.rounds, shared_name, spec, self.address)
 
-    @property
-    def held_bytes(self) -> int:
-        """Shared memory, and what the rounds hold outside of it."""
-        gradients = sum(link.take.retractable_bytes for link in self.links())
-        gradients += sum(hosted.round.held_bytes for hosted in self.rounds.all())
-        with self._lock:
-            blocks = [*(link.blocks for link in self._links), *self._left]
-        lent = sum(each.lent_bytes for each in blocks)  # after the rounds: what they get meanwhile must not count twice
-        return self.memory.num_bytes + max(gradients - lent, 0)
-
-    def reclaim(self) -> None:
-        """Give the system back the memory of gradients that have been merged."""
-        for link in self.links():
-            link.blocks.reclaim()
-
-    def recall(self) -> None:
-        """Give the system back the memory that clients keep for gradients to come."""
-        for link in self.links():
-            link.blocks.recall()
-
-    @property
-    def retractable_since(self) -> float:
-        """When the oldest of the rounds arrived that may still be given back; infinite if there is none."""
-        takes = (link.take for link in self.links())
-        return min((taking.acknowledged_at for taking in takes if taking.acknowledged), default=float("inf"))
-
-    def wait(self, seconds: float) -> None:
-        """Wait, or until the server is closed."""
-        self._ended.wait(seconds)
-
-    def session(self, token: bytes | None, link: Link) -> Session | None:
-        """Return a new session for None, that of a token, or None if it has ended.
-
-        Raises:
-            ClosedError: the server has been closed.
-        """
-        with self._lock:
-            if self.closing:
-                raise ClosedError("the server has been closed")
-            if token is None:
-                session = Session(self.rounds, secrets.token_bytes(16), link.channel)
-                self._sessions[session.token] = session
-                return session
-            return self._sessions.get(token)
-
-    def end_session(self, session: Session) -> None:
-        """End a session, and its other connections with it."""
-        with self._lock:
-            self._sessions.pop(session.token, None)
-            # While closing, each still sends its reply; then it ends by itself.
-            closing = self.closing
-            links = [] if closing else [link for link in self._links if link.session is session]
-        session.end(leaves=not closing)
-        for link in links:
-            link.channel.shut_down()
-
-    def remove_link(self, link: Link) -> None:
-        """Forget a connection that has ended."""
-        with self._lock:
-            self._links.discard(link)
-            self._left = [blocks for blocks in (*self._left, link.blocks) if blocks.lent_bytes]
-
     # Threads
 
-    def thread(self, work: Callable[[], None], name: str) -> Daemon:
+    def _thread(self, work: Callable[[], None], name: str) -> Daemon:
         """Return a thread of the server, not started."""
         return Daemon(functools.partial(self._run, work), name)
 
@@ -248,11 +181,6 @@ class Service:
         """Whether this thread is one of the server's or in a call on its rounds, interrupted by whoever asks."""
         return threading.get_ident() in self._threads or self.rounds.is_entered
 
-    def links(self) -> list[Link]:
-        """Return the connections."""
-        with self._lock:
-            return list(self._links)
-
     def _accept(self) -> None:
         while True:
             try:
@@ -263,26 +191,26 @@ class Service:
                 if error.errno != errno.ECONNABORTED:  # no descriptors, no memory: others may free some
                     self._ended.wait(_NO_DESCRIPTOR_SECONDS)
                 continue
-            self._welcome(sock)
+            self._start_connection(sock)
 
-    def _welcome(self, sock: socket.socket) -> None:
-        channel = Channel(sock)
-        link = Link(self, channel)
+    def _start_connection(self, sock: socket.socket) -> None:
+        peer = Peer(Channel(sock))
+        peer.thread = self._thread(Connection(self._context, peer).run, "connection")
         with self._lock:
             if not self.closing:
-                self._links.add(link)
-                with contextlib.suppress(RuntimeError):  # no more threads to be had
-                    link.thread.start()
+                self.budget.add_peer(peer)
+                with contextlib.suppress(RuntimeError):  # the system has no more threads
+                    peer.thread.start()
                     return
-                self._links.discard(link)
-        channel.close()
+                self.budget.remove_peer(peer)
+        peer.channel.close()
 
     def _send_heartbeats(self) -> None:
         """Tell those who have waited for a while that their reply is still to come."""
         refresh_at = 0.0
         while not self._ended.wait(HEARTBEAT_SECONDS):
-            for link in self.links():
-                link.beat()
+            for peer in self.budget.peers:
+                peer.send_heartbeat()
             if monotonic() >= refresh_at:
                 self._address.refresh()
                 checkpoints = self._checkpoints  # who closes lets go of them
@@ -303,10 +231,10 @@ class Service:
 
     def _forget(self) -> None:
         """Close in a forked child what belongs to the parent."""
-        self.closing = True
+        self.sessions.closed = True
         self._end_checkpoints()
-        place: Address | None = getattr(self, "_address", None)  # there is none yet if it was being made
-        if place is not None:
-            place.forget()
-        for link in list(self._links):
-            link.channel.forget()
+        address: Address | None = getattr(self, "_address", None)  # there is none yet if it was being made
+        if address is not None:
+            address.forget()
+        for peer in self.budget.peers:
+            peer.channel.forget()

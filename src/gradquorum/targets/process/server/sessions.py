@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import secrets
 import threading
 
 from gradquorum.core.errors import ClosedError
@@ -115,3 +116,47 @@ class Session:
     def say_bye(self) -> None:
         """Tell the process that the server was closed, and did not die."""
         self._channel.send_at_once(encode(Bye()), _BYE_SECONDS)
+
+
+class SessionTable:
+    """The sessions of a server, by token.
+
+    Guarded by ``_lock``: ``_sessions`` and ``closed``, which may be read without it.
+    """
+
+    def __init__(self, rounds: RoundRegistry) -> None:
+        self._rounds = rounds
+        self._lock = threading.RLock()  # a signal handler may close what its thread is closing
+        self._sessions: dict[bytes, Session] = {}
+        self.closed = False
+        """Whether the server has begun to close."""
+
+    def open(self, token: bytes | None, channel: Channel) -> Session | None:
+        """Return the session of a token (None if it has ended), or without a token a new one anchored on `channel`.
+
+        Raises:
+            ClosedError: the server has been closed.
+        """
+        with self._lock:
+            if self.closed:
+                raise ClosedError("the server has been closed")
+            if token is None:
+                session = Session(self._rounds, secrets.token_bytes(16), channel)
+                self._sessions[session.token] = session
+                return session
+            return self._sessions.get(token)
+
+    def end(self, session: Session) -> bool:
+        """End a session; return False if that happens because the server closes."""
+        with self._lock:
+            self._sessions.pop(session.token, None)
+            is_open = not self.closed
+        session.end(leaves=is_open)
+        return is_open
+
+    def close(self) -> None:
+        """Tell all clients that the server closes in an orderly way, and admit no new connection."""
+        with self._lock:
+            for session in () if self.closed else self._sessions.values():
+                session.say_bye()
+            self.closed = True

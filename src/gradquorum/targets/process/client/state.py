@@ -1,0 +1,71 @@
+"""Client side of `state_dict` and `load_state_dict`: moves a round's state through shared memory."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from typing import Any
+
+from numpy.typing import NDArray
+
+from gradquorum.core.errors import DeadlineExceededError, ResourceExhaustedError
+from gradquorum.core.rounds.records import ApplyOptions
+from gradquorum.core.system.memfd import map_private
+from gradquorum.targets.process.client.apply import Sender
+from gradquorum.targets.process.client.connection import Connection
+from gradquorum.targets.process.client.session import Client
+from gradquorum.targets.process.protocol import messages as m
+from gradquorum.targets.process.protocol.layout import num_bytes_of, write
+from gradquorum.targets.process.protocol.memory import as_bytes
+from gradquorum.targets.process.protocol.state import state_arrays, unpack
+
+_ROOM_SECONDS = 1.0
+"""How long a state waits for the server's budget: the memory of a round that has just been taken is free soon."""
+
+
+def receive_state(client: Client, handle: int) -> dict[str, NDArray[Any]]:
+    """Ask for the state of a round. The arrays are views of memory that is this process's own.
+
+    Raises:
+        GradQuorumError: what the server answered.
+        UnavailableError: the server is gone.
+    """
+
+    def receive(connection: Connection) -> Any:
+        reply = client.exchange(connection, m.GetState(handle))
+        if type(reply) is m.Failure:
+            return reply
+        descriptor = connection.channel.receive_descriptor()
+        try:
+            return map_private(descriptor, reply.num_bytes), reply.table_bytes
+        finally:
+            os.close(descriptor)
+
+    memory, table_bytes = client.with_connection(receive)
+    return unpack(as_bytes(memory), table_bytes)
+
+
+def send_state(client: Client, handle: int, sender: Sender, state: Mapping[str, Any]) -> None:
+    """Let a state take the place of what the round holds.
+
+    Raises:
+        GradQuorumError: what the server answered. Nothing has changed.
+        UnavailableError: the server is gone.
+    """
+    arrays = state_arrays(state)
+
+    def send(connection: Connection) -> Any:
+        while True:
+            block = sender.block(connection, num_bytes_of(arrays), ApplyOptions(None, timeout=_ROOM_SECONDS))
+            if isinstance(block, m.Failure):
+                return block
+            write(connection.free.pop(block), arrays)
+            reply = client.exchange(connection, m.LoadState(handle, block, len(arrays[0])), outcome_known=False)
+            if type(reply) is not m.Reclaimed:  # at most once, as for gradients
+                return reply
+            connection.give_back((), reply.reclaimed)
+
+    try:
+        client.with_connection(send)
+    except DeadlineExceededError as error:  # no room, where applies would wait for it
+        raise ResourceExhaustedError(f"no room for the state: {error}") from error

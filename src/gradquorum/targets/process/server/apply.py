@@ -1,0 +1,157 @@
+"""Server side of an apply: lends a block of shared memory, then validates the gradient and gives it to the round.
+
+The client can write to its block at any time, so nothing in it is trusted: sizes are checked against memory that the
+server made, ids are copied before they are checked, and values are only ever added.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gradquorum.core.dtypes import round_weight
+from gradquorum.core.host.host import RoundHost
+from gradquorum.core.inputs.specs import MAX_DIMS, SparseSpec
+from gradquorum.core.inputs.validation import (
+    CheckedDense,
+    CheckedSparse,
+    check_dense,
+    check_sparse,
+    empty_sparse,
+    plain_sparse,
+)
+from gradquorum.core.rounds.membership import Worker
+from gradquorum.core.rounds.records import ApplyOptions
+from gradquorum.core.system.clock import Deadline
+from gradquorum.core.values.receipts import ApplyReceipt
+from gradquorum.targets.codec import pack_receipt
+from gradquorum.targets.process.protocol import messages as m
+from gradquorum.targets.process.protocol.layout import (
+    LEND_FROM_BYTES,
+    arrays_of,
+    is_lent,
+    late_error_of,
+    num_gradient_bytes,
+)
+from gradquorum.targets.process.server.context import ServerContext
+from gradquorum.targets.process.server.peer import Peer
+from gradquorum.targets.process.server.registry import HostedRound
+from gradquorum.targets.process.server.waits import wait_while_connected
+
+
+def handle_lend(server: ServerContext, peer: Peer, message: m.Lend) -> tuple[m.Lent, int]:
+    """Make a block once the budget allows it; return the reply and the block's descriptor."""
+    hosted, handle = peer.session.get(message.handle)
+    peer.buffers.drop(message.spare)
+    m.check(message.num_bytes > 0, "expected a block of at least one byte")
+    # A small gradient will be copied, and for that moment is there twice.
+    needed = message.num_bytes if message.num_bytes >= LEND_FROM_BYTES else 2 * message.num_bytes
+    deadline = Deadline(message.timeout)
+    worker = None if message.worker is None else hosted.read_worker(message.worker)
+    options = ApplyOptions(message.local_step, worker, message.sequence)
+    server.budget.wait(peer, hosted, handle, needed, deadline, options)
+    mapping, descriptor = server.budget.memory.make(message.num_bytes)
+    peer.deadline = deadline
+    return m.Lent(
+        peer.buffers.add(mapping), message.num_bytes, peer.buffers.freed(), peer.buffers.reclaimed()
+    ), descriptor
+
+
+def handle_apply(server: ServerContext, peer: Peer, message: m.Apply) -> m.Judged | m.Reclaimed:
+    """Apply a gradient; the reply also tells the client which of its blocks are free or gone."""
+    receipt = _judge(server, peer, message)  # what it read has died by now, unless it is lent
+    if receipt is None:
+        return m.Reclaimed(peer.buffers.reclaimed())
+    if server.budget.waiting:  # others need the memory: the client is not to keep it
+        peer.buffers.reclaim()
+    return m.Judged(*pack_receipt(receipt), peer.buffers.freed(), peer.buffers.reclaimed())
+
+
+def _judge(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt | None:
+    """Judge a gradient; None if its block has been reclaimed meanwhile."""
+    deadline, peer.deadline = peer.deadline, None
+    # First: the client hears that a block is free again only if it has been read.
+    memory = (
+        np.frombuffer(message.inline or b"", np.uint8) if message.block is None else _read(server, peer, message.block)
+    )
+    if memory is None:
+        return None
+    hosted, handle = peer.session.get(message.handle)
+    worker: Worker | None = None
+    if message.worker is not None:
+        worker = hosted.read_worker(message.worker)
+    else:
+        m.check(not hosted.needs_worker, "expected a worker")
+        m.check(message.sequence is None, "expected a worker beside the sequence")
+    for dtype in hosted.weight_dtypes:
+        rounded = round_weight(message.weight, dtype)
+        m.check(math.isfinite(rounded) and rounded > 0, "expected a finite weight above 0")
+    lend = False
+    if message.block is not None and len(memory) >= LEND_FROM_BYTES and peer.buffers.admit_loan():
+        lend = is_lent(hosted.members, message.parts)
+        if lend:  # but for the ids; what is copied after all is read no longer than that takes
+            peer.buffers.mark_lent(message.block, num_gradient_bytes(hosted.members, message.parts, ids=False))
+    options = ApplyOptions(message.local_step, worker, message.sequence, message.weight, lend, message.timeout)
+    if (
+        hosted.is_plain
+        and (message.block is not None or server.budget.max_bytes is None)
+        and (worker is None or peer.session.has_joined(hosted, worker))
+        and len(message.parts) == 1
+    ):  # there is nothing to wait for: check and apply in one go
+        part = message.parts[0]
+        is_sound = part.shape is not None and len(part.shape) < MAX_DIMS and part.late_error is None
+        if is_sound and part.num_rows is not None:
+            plain: ApplyReceipt | None = hosted.host.apply_plain(handle, memory, part.num_rows, options, part.shape)
+            if plain is not None:
+                return plain
+    arrays = arrays_of(memory, hosted.members, message.parts)
+    gradients = _gradients(hosted, arrays, message.parts)
+    deadline = deadline or Deadline(message.timeout)
+    if message.block is None:
+        server.budget.wait(peer, hosted, handle, memory.nbytes, deadline, options)
+    if worker is not None:
+        peer.session.join(hosted, worker)
+    host: RoundHost = hosted.host
+    if hosted.spec.options.on_full != "block":
+        return host.apply(handle, gradients, options)
+    return wait_while_connected(peer.channel, deadline, lambda part: host.apply(handle, gradients, options, part))
+
+
+def _read(server: ServerContext, peer: Peer, block: int) -> NDArray[np.uint8] | None:
+    """Return the memory of a block, or None if there is no room any more for a copy of what is in it."""
+    budget = server.budget
+    if budget.max_bytes is not None and not budget.has(peer.buffers.kept_bytes(block)):
+        peer.buffers.recall()  # one that it has asked for since then stays: room was found for that
+    return peer.buffers.read(block)
+
+
+def _gradients(hosted: HostedRound, views: list[Any], parts: tuple[m.Part, ...]) -> list[CheckedSparse | CheckedDense]:
+    """Return a gradient, checked as if it had been offered in this process."""
+    arrays = iter(views)
+    gradients: list[CheckedSparse | CheckedDense] = []
+    gradient: CheckedSparse | CheckedDense
+    for name, spec, part in zip(hosted.names, hosted.members, parts, strict=True):
+        where = f"{name}: " if name else ""
+        late = late_error_of(part)
+        if isinstance(spec, SparseSpec):
+            if part.shape is None or late is not None:
+                gradient = empty_sparse(spec)._replace(row_shape=part.shape, late_error=late)
+            else:
+                gradient = _sparse(spec, where, next(arrays), next(arrays))
+        elif part.shape is None:
+            gradient = CheckedDense(None)
+        elif late is not None:
+            gradient = CheckedDense(np.broadcast_to(spec.dtype.type(0), part.shape), False, late)
+        else:
+            gradient = check_dense(spec, where, next(arrays))
+        gradients.append(gradient)
+    return gradients
+
+
+def _sparse(spec: SparseSpec, where: str, indices: Any, values: Any) -> CheckedSparse:
+    """Check a sparse gradient. The client has done so; an honest one goes the short way."""
+    ids = indices.copy()  # from here on the client cannot change them
+    return plain_sparse(spec, ids, values) or check_sparse(spec, where, ids, values)[0]

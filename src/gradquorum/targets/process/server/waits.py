@@ -1,0 +1,43 @@
+"""Blocking calls on a round that end when the client disconnects."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeVar
+
+from gradquorum.core.errors import DeadlineExceededError
+from gradquorum.core.system.clock import Deadline, monotonic
+from gradquorum.targets.process.protocol.channel import HEARTBEAT_SECONDS, BrokenChannel, Channel
+
+T = TypeVar("T")
+
+
+class _Slice(Deadline):
+    """An early deadline, at which the thread checks its connection. Errors still name the full timeout."""
+
+    __slots__ = ("_channel",)
+
+    def __init__(self, whole: Deadline, channel: Channel) -> None:
+        super().__init__(whole.timeout)
+        self.at = min(whole.at, monotonic() + HEARTBEAT_SECONDS)
+        self._channel = channel
+
+    def check(self) -> None:
+        if self._channel.at_end:
+            raise BrokenChannel("the client has given up")
+
+
+def wait_while_connected(channel: Channel, deadline: Deadline, call: Callable[[Deadline], T]) -> T:
+    """Retry a blocking call with short deadlines until it returns or the real deadline passes.
+
+    Raises:
+        BrokenChannel: the client has disconnected.
+    """
+    while True:
+        part = _Slice(deadline, channel)
+        try:
+            return call(part)
+        except DeadlineExceededError:
+            if deadline.passed:
+                raise
+        part.check()
