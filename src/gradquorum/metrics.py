@@ -18,23 +18,23 @@ __all__ = ["ServerCollector"]
 
 _UP = "Whether the server answers."
 _GAUGES: dict[str, tuple[str, Callable[[Overview], int | None]]] = {
-    "step": ("Global step of the round.", lambda seen: seen.step),
-    "published_step": ("Step whose parameters workers may read.", lambda seen: seen.published_step),
-    "accumulated_gradients": ("Gradients in the open round.", lambda seen: seen.num_gradients),
-    "required_gradients": ("Gradients that the oldest waiting take needs.", lambda seen: seen.num_required),
-    "live_workers": ("Named workers that have joined and not left.", lambda seen: len(seen.workers)),
-    "missing_workers": ("Those without a gradient in the open round.", lambda seen: len(seen.missing)),
-    "undelivered_rounds": ("Rounds that wait for the next take.", lambda seen: seen.num_undelivered),
-    "held_bytes": ("Memory of all gradients that no take has received.", lambda seen: seen.num_bytes),
+    "step": ("Global step of the round.", lambda overview: overview.step),
+    "published_step": ("Step whose parameters workers may read.", lambda overview: overview.published_step),
+    "accumulated_gradients": ("Gradients in the open round.", lambda overview: overview.num_gradients),
+    "required_gradients": ("Gradients that the oldest waiting take needs.", lambda overview: overview.num_required),
+    "live_workers": ("Named workers that have joined and not left.", lambda overview: len(overview.workers)),
+    "missing_workers": ("Those without a gradient in the open round.", lambda overview: len(overview.missing)),
+    "undelivered_rounds": ("Rounds that wait for the next take.", lambda overview: overview.num_undelivered),
+    "held_bytes": ("Memory of all gradients that no take has received.", lambda overview: overview.num_bytes),
 }
 _COUNTERS: dict[str, tuple[str, Callable[[Overview], int]]] = {
-    "taken_gradients": ("Gradients in all rounds that were taken.", lambda seen: seen.num_taken_ever),
-    "stale_gradients": ("Gradients dropped as stale.", lambda seen: seen.num_stale_ever),
+    "taken_gradients": ("Gradients in all rounds that were taken.", lambda overview: overview.num_taken_ever),
+    "stale_gradients": ("Gradients dropped as stale.", lambda overview: overview.num_stale_ever),
 }
 
 
-class ServerCollector(Collector):  # type: ignore[misc] # its package is looked through
-    """What the rounds of a server have and wait for, for a registry of prometheus_client.
+class ServerCollector(Collector):  # type: ignore[misc] # mypy skips its package
+    """A prometheus_client collector for the rounds of a server.
 
     Each metric begins with ``gradquorum_`` and has the label ``round``, the round's shared name. Rounds that nobody has
     named are left out. ``gradquorum_up`` has no label: it is 0 while the server does not answer. A registry can hold
@@ -84,12 +84,12 @@ class ServerCollector(Collector):  # type: ignore[misc] # its package is looked 
 
 
 def _families(rounds: Mapping[str, Overview]) -> Iterator[Metric]:
-    named = [(_label(name), seen) for name, seen in rounds.items() if not name.startswith(PRIVATE)]
+    named = [(_label(name), overview) for name, overview in rounds.items() if not name.startswith(PRIVATE)]
     for kind, metrics in ((GaugeMetricFamily, _GAUGES), (CounterMetricFamily, _COUNTERS)):
         for name, (words, value_of) in metrics.items():
             family = kind(f"gradquorum_{name}", words, labels=["round"])
-            for label, seen in named:
-                value = value_of(seen)
+            for label, overview in named:
+                value = value_of(overview)
                 if value is not None:
                     family.add_metric([label], value)
             yield family

@@ -1,4 +1,4 @@
-"""A take that nobody blocks on, in this process: its merge runs in the library's background threads."""
+"""Non-blocking takes of the local target. Their merges run in the library's background threads."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from gradquorum.targets.futures import LongWait, log_waiting
 T = TypeVar("T")
 
 _POLL_SECONDS = 5.0
-"""How often a take looks whether anybody can still wait for it."""
+"""How often a take checks whether its event loop has been closed."""
 
 Finish = Callable[[Ticket, T | None, BaseException | None], None]
 """Gets the ticket with the result, or with the error that ended the take."""
 
 
 class Withdrawn(Exception):
-    """The take was cancelled. So a thread hears of it even if Ctrl-C cuts off who cancels."""
+    """The take was cancelled. Set on the ticket, so the take ends even if Ctrl-C interrupts the canceller."""
 
 
 class BackgroundTake(Generic[T]):
-    """A take whose merge runs in the background: called there when its ticket is decided."""
+    """A non-blocking take. A background thread calls it when its ticket is decided."""
 
     def __init__(
         self,
@@ -39,7 +39,7 @@ class BackgroundTake(Generic[T]):
         self._work: tuple[Callable[[Merged], T], Finish[T]] | None = (build, finish)
         """None when the take has ended."""
         self.is_orphan = is_orphan
-        """Tells whether nobody can wait for it any more."""
+        """Returns whether the take's caller is gone."""
         self.ticket: Ticket | None = None
         """Until the take has ended."""
         self._timer: Timer | None = None
@@ -53,19 +53,19 @@ class BackgroundTake(Generic[T]):
         self._watch(deadline)
 
     def withdraw(self, ticket: Ticket) -> bool:
-        """Take the ticket out of the queue; False if it has been decided already. This runs then, as after any end."""
+        """Remove the ticket from the queue, which ends the take with `Withdrawn`; False if it is already decided."""
         return self._host.round.withdraw(ticket, Withdrawn())
 
     def stop(self) -> None:
-        """Forget the take: it has ended, and what waited for it may be freed."""
+        """Drop the references of a take that has ended."""
         self.ticket = self._work = None
         self._host.coroutines.discard(self)
         if self._timer is not None:
             background.cancel(self._timer)
 
     def _watch(self, deadline: Deadline) -> None:
-        look_at = float("inf") if self.is_orphan is None else monotonic() + _POLL_SECONDS
-        self._timer = background.call_at(min(deadline.at, self._wait.log_at, look_at), lambda: self._on_time(deadline))
+        poll_at = float("inf") if self.is_orphan is None else monotonic() + _POLL_SECONDS
+        self._timer = background.call_at(min(deadline.at, self._wait.log_at, poll_at), lambda: self._on_time(deadline))
         if self.ticket is None:  # it ended meanwhile, before there was a timer to cancel
             background.cancel(self._timer)
 

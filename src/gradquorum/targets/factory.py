@@ -1,4 +1,4 @@
-"""Where rounds live, and the way to one."""
+"""Resolves a `target=` argument and opens a handle there."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from gradquorum.targets.interface import PRIVATE, AbstractServer, AbstractTarget
 from gradquorum.targets.local import attach_local, open_local
 
 _default: str | None = None
-"""What `target=None` means: a server's address, or None for this process."""
+"""The meaning of `target=None`: a server's address, or None for this process."""
 
 
 def set_default(address: str | None) -> None:

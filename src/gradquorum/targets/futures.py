@@ -1,4 +1,4 @@
-"""What all targets do for takes that wait: how an outcome gets to who waits for it, and what a long wait logs."""
+"""Futures, coroutine results and wait logging for the takes of all targets."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 FIRST_LOG_SECONDS = 60.0
-"""What has waited this long says so in the log, ..."""
+"""A wait is first logged after so long."""
 NEXT_LOG_SECONDS = 600.0
-"""... and again whenever this much more has passed."""
+"""Interval between its later log lines."""
 
 _HAND_OUT_SECONDS = 1e-3
 
@@ -29,7 +29,7 @@ _logger = logging.getLogger("gradquorum")
 
 
 class LongWait:
-    """A wait that begins now, and when it is to be logged."""
+    """The logging schedule of a wait that begins now."""
 
     __slots__ = ("_since", "log_at")
 
@@ -57,20 +57,20 @@ class LongWait:
 
 
 class SteadyFuture(concurrent.futures.Future[T]):
-    """A future whose outcome a thread of ours sets, in the midst of its work: no callback of the user's ends that."""
+    """A future that is resolved by a library thread, which must survive whatever a user's callback raises."""
 
     def set_result(self, result: T) -> None:
-        with _going_on():
+        with _logging_errors():
             super().set_result(result)
 
     def set_exception(self, exception: BaseException | None) -> None:
-        with _going_on():
+        with _logging_errors():
             super().set_exception(exception)
 
 
 @contextlib.contextmanager
-def _going_on() -> Iterator[None]:
-    """Log what the base class lets through, such as SystemExit."""
+def _logging_errors() -> Iterator[None]:
+    """Log the exceptions that `Future` lets escape from callbacks, such as SystemExit."""
     try:
         yield
     except BaseException:
@@ -78,20 +78,20 @@ def _going_on() -> Iterator[None]:
 
 
 class TakeFuture(SteadyFuture[T]):
-    """What `submit_take` returns: its `cancel` works until the round is detached."""
+    """The future of `submit_take`. Its `cancel` works until the round is detached."""
 
     def __init__(self, withdraw: Callable[[], bool]) -> None:
-        """Prepare a future whose `cancel` takes the take out of the queue by `withdraw`, if that returns True."""
+        """Make a future. `cancel` calls `withdraw`, which returns whether it removed the take from the queue."""
         super().__init__()
         self.withdraw = withdraw
         self.is_handed_out: bool | None = None
         """Whether the caller of `submit_take` has this future; None until that is decided. `submit_take` assigns True
         right before it returns, and False if an exception, such as Ctrl-C, ends it instead."""
 
-        self._telling = threading.RLock()
-        """Several threads may cancel at once, and Ctrl-C may cut off the one that tells those who wait."""
-        self._has_told = False
-        """Guarded by _telling."""
+        self._notify_lock = threading.RLock()
+        """Several threads may cancel at once, and Ctrl-C may interrupt the one that notifies the waiters."""
+        self._has_notified = False
+        """Guarded by _notify_lock."""
 
     def cancel(self) -> bool:
         if not self.done() and self.withdraw():
@@ -99,12 +99,12 @@ class TakeFuture(SteadyFuture[T]):
         return self.cancelled()
 
     def end(self) -> None:
-        """Cancel it, as its take is out of the queue. May be called again."""
+        """Mark the future cancelled once its take has left the queue. Idempotent."""
         if super().cancel():
-            with self._telling:
-                if not self._has_told:
+            with self._notify_lock:
+                if not self._has_notified:
                     self.set_running_or_notify_cancel()
-                    self._has_told = True
+                    self._has_notified = True
 
     def wait_until_handed_out(self) -> bool:
         """Wait until it is decided whether the caller has this future. Only if so may its round count as delivered."""
@@ -114,7 +114,7 @@ class TakeFuture(SteadyFuture[T]):
 
 
 async def outcome_of(arrived: asyncio.Future[T]) -> T:
-    """Wait for what `try_to_resolve` gives a coroutine's future: return the result or raise the error.
+    """Await a future that `try_to_resolve` resolves: return the result or raise the error.
 
     The future does not keep the error. Its traceback refers to frames that refer to the future: they, and all that the
     caller has, would live until the garbage collector runs.
@@ -143,13 +143,13 @@ def _resolve(arrived: Any, result: Any, error: BaseException | None) -> None:
         arrived.set_result([result] if error is None else [result, error])
 
 
-def log_waiting(look: Callable[[], Any], num_required: int, wait: LongWait) -> None:
-    """Say how long a take has waited, and for what.
+def log_waiting(get_stats: Callable[[], Any], num_required: int, wait: LongWait) -> None:
+    """Log how long a take has waited, and for what.
 
-    `look` returns what `WaitStats` has. Nothing that fails in it, or in a log handler of the user's, ends the take.
+    `get_stats` returns a `WaitStats`. An error in it, or in a user's log handler, does not end the take.
     """
     with contextlib.suppress(Exception):
-        wait_stats = look()
+        wait_stats = get_stats()
         _logger.warning(
             "a take has waited %.0f s: have %d, need %d at step %d; %d dropped as stale since the round began",
             wait.seconds,
@@ -161,7 +161,7 @@ def log_waiting(look: Callable[[], Any], num_required: int, wait: LongWait) -> N
 
 
 def reclaim_abandoned(round_: Round) -> None:
-    """Take back the rounds of abandoned tickets, and say how many gradients were lost, as the round had closed."""
+    """Roll back abandoned takes, and log the gradients that are lost because the round had closed."""
     orphaned = round_.reclaim_abandoned()
     if orphaned:
         _logger.warning("%d gradients were discarded: their take was cut off after the accumulator closed", orphaned)

@@ -1,4 +1,4 @@
-"""What a target is: the place where a round lives, as one open handle sees it."""
+"""The interface of a target: one open handle on a round, wherever that round lives."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from gradquorum.core.values.receipts import ApplyReceipt
 T = TypeVar("T")
 
 PRIVATE = "gradquorum-private-"
-"""How the shared names begin that nobody gave, and no name that somebody would give."""
+"""Prefix of the shared names that are generated for unnamed rounds."""
 
 
 class AbstractTarget(ABC):
@@ -30,19 +30,19 @@ class AbstractTarget(ABC):
 
     engine_name: str
     address: Any = None
-    """Where other processes find the round by its `shared_name`; None if they cannot."""
+    """Where other processes find the round by its `shared_name`; None if they cannot reach it."""
     shared_name: str | None = None
     num_workers_found: int = 0
-    """Workers that were live when this handle was opened: somebody else's, as of a chief that was killed."""
+    """Number of workers that were already live when this handle was opened, as after a restart of the chief."""
 
     @abstractmethod
     def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
         """Offer a gradient: checked, one part for each member."""
 
     def apply_plain(self, indices: Any, values: Any, options: ApplyOptions) -> ApplyReceipt | None:
-        """Check a sparse gradient and offer it in one go; None, and nothing has happened, if that takes a closer look.
+        """Fast path of `apply`. Returns None, without side effects, if the input needs full validation.
 
-        A shortcut that a target may have: `apply` with a checked gradient does the same.
+        Optional: `apply` with a validated gradient has the same effect.
         """
         return None
 
@@ -79,11 +79,11 @@ class AbstractTarget(ABC):
 
     @abstractmethod
     def state(self) -> dict[str, NDArray[Any]]:
-        """Return all that the round holds at one moment, as arrays by name that nobody else has."""
+        """Return a consistent snapshot of the round, as named arrays that the caller owns."""
 
     @abstractmethod
     def load_state(self, state: Mapping[str, Any]) -> None:
-        """Put what `state` returned in the place of what the round holds, which must be no gradient."""
+        """Restore a result of `state`. The round must hold no gradient."""
 
     @abstractmethod
     def close(self, for_all: bool) -> int: ...

@@ -100,7 +100,7 @@ class LocalTarget(AbstractTarget):
 
     @property
     def _is_foreign(self) -> bool:
-        """Whether this is a forked child of the process that made it: the end of a `with` block has nothing to do."""
+        """Whether this process is a forked child of the one that opened the handle."""
         return self._made_at_fork != _num_forks
 
     def _checked_host(self) -> RoundHost:
@@ -117,11 +117,11 @@ class LocalTarget(AbstractTarget):
         return self._checked_host().round
 
     def low_memory(self, growth: float) -> None:
-        """Let memory count more than time: see `RoundHost.low_memory`. To be called before any apply."""
+        """Prefer low memory to speed: see `RoundHost.low_memory`. Call it before any apply."""
         self._host.low_memory(growth)
 
     def make_room(self) -> None:
-        """Merge what is held now if that frees much memory."""
+        """Compact the round now if that frees much memory."""
         self._host.make_room()
 
     # Applies
@@ -131,7 +131,7 @@ class LocalTarget(AbstractTarget):
 
     def apply_plain(self, indices: Any, values: Any, options: ApplyOptions) -> ApplyReceipt | None:
         if self._is_foreign:
-            return None  # `apply` says why not
+            return None  # `apply` raises the error
         return self._host.apply_plain(self._handle, indices, values, options)
 
     # Takes. From the moment a ticket exists until its result is returned, an exception leads to
@@ -284,7 +284,7 @@ def _wait(round_: Round, ticket: Ticket, deadline: Deadline) -> None:
 
 
 def _reclaim(host: RoundHost) -> None:
-    """Take back the rounds of coroutines whose event loop was closed under them."""
+    """Roll back the takes of coroutines whose event loop was closed while they waited."""
     if not host.coroutines:
         return
     for job in tuple(host.coroutines):

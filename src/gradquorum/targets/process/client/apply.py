@@ -1,4 +1,4 @@
-"""The client's side of an apply: repeats are merged, then the gradient is written once, to where the server reads."""
+"""Client side of an apply: coalesces the gradient and writes it once, to memory that the server reads."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from gradquorum.targets.process.protocol import messages as m
 from gradquorum.targets.process.protocol.layout import gradient_parts, is_lent, write
 
 INLINE_BYTES = 1 << 12
-"""Up to here a gradient travels within the message."""
+"""Gradients up to this size travel inside the message."""
 
 
 class Sender:
@@ -55,7 +55,7 @@ class Sender:
         return self._send_arrays(gradients, options)
 
     def apply_plain(self, indices: Any, values: Any, options: ApplyOptions) -> ApplyReceipt | None:
-        """Check and apply in one go; None, and nothing has happened, unless it is the plainest of gradients."""
+        """Fast path of `apply`. Returns None, without side effects, if the input needs full validation."""
         if self._only is None:
             return None
         if self._plain_block is None:
@@ -107,7 +107,7 @@ class Sender:
             write_to(connection.free[block])
             connection.lent[block] = connection.free.pop(block)
             reply = self._offer(connection, options, parts, block, None)
-            if type(reply) is not m.Reclaimed:  # at most once: a block that was asked for stays until it is offered
+            if type(reply) is not m.Reclaimed:  # one retry at most: a newly lent block is not freed before its use
                 return reply
 
     def _offer(
@@ -178,5 +178,5 @@ def _coalesced(merger: Any, gradient: CheckedSparse | CheckedDense, copied: bool
 
 
 def _rounded(num_bytes: int) -> int:
-    """Return a size with some room, so that gradients of about one size share blocks."""
+    """Round a size up by an eighth and to whole pages, so that gradients of similar size can reuse a block."""
     return -(-num_bytes * 9 // (8 * 4096)) * 4096

@@ -30,7 +30,7 @@ class Connection:
         self.take = 0
         """The number of the last take."""
         self.retract: Callable[[], Any] = _nothing
-        """Gives the round of the last take back: one C call, so that no second signal comes between."""
+        """Retracts the last take. One C call, so that a second signal cannot interrupt it."""
 
     def begin_take(self) -> int:
         """Return the number of a new take. From here on `retract` means that one."""
@@ -39,7 +39,7 @@ class Connection:
         return self.take
 
     def give_back(self, freed: Sequence[int], reclaimed: Sequence[int] = ()) -> None:
-        """Take note that the server reads these blocks no longer, and that those are no more."""
+        """Make the `freed` blocks writable again, and drop the `reclaimed` ones."""
         for number in reclaimed:
             self.lent.pop(number, None)
             self.free.pop(number, None)
@@ -60,4 +60,4 @@ class Connection:
 
 
 def _nothing() -> None:
-    """There has been no take."""
+    """Stand in for `retract` before the first take."""

@@ -1,4 +1,4 @@
-"""The client's side: one session for each server, and connections that are used one call at a time."""
+"""A process's session with a server, and its pool of connections. Each call has a connection to itself."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ from gradquorum.targets.process.protocol.reentrancy import check_outside
 
 _MAX_IDLE = 16
 _MAX_REPLY_BYTES = 1 << 30
-"""A client believes its server."""
+"""Generous, because a client trusts its server."""
 _POLL_SECONDS = 0.5
-"""How often a wait in the main thread looks for signals that came just before it began."""
+"""How often a wait in the main thread wakes, to handle a signal that came just before it began."""
 _GIVE_UP_SECONDS = 1.0
 _clients: dict[str, Client] = {}
-"""By path. What changes it holds _clients_lock, and to add one also that of its path."""
+"""Sessions by path. Changes hold `_clients_lock`; an insertion also holds the path's lock in `_connecting`."""
 _clients_lock = threading.RLock()
 _connecting = KeyLocks()
 
@@ -69,7 +69,7 @@ def connect_to(address: str | os.PathLike[str], authkey: bytes | None) -> str:
     before = known_key(path)
     know_key(path, authkey)
     try:
-        client_of(path).authenticate()
+        client_of(path).verify_key()
     except BaseException:
         know_key(path, before)
         raise
@@ -114,16 +114,16 @@ class Client:
     def __init__(self, path: str) -> None:
         self.path = path
         self._idle: dict[bool, list[Connection]] = {False: [], True: []}
-        """Those of the main thread apart: a signal may come after a connection was given back and before its call has
-        ended, and then nobody else must have it. `append`, `pop` and `remove` need no lock."""
+        """Idle connections, keyed by whether they are the main thread's. A signal there can interrupt a call that has
+        already returned its connection, which no other thread may then be using. The list operations need no lock."""
         self._failure: BaseException | None = None
         """Why the session has ended."""
         self._is_forked = False
-        """Whether this is a forked child, in which nothing was closed."""
+        """Whether the session ended because this process is a forked child."""
         self._lock = threading.RLock()
         """Held while the session ends."""
         self.handovers: set[Any] = set()
-        """Takes that coroutines wait for, in case their event loop is closed under them."""
+        """Pending takes of coroutines, tracked in case their event loop is closed."""
         self._dropped: deque[int] = deque()
         """Handles that nobody can use any more, to be released before the next call."""
         self._anchor, self._token = self._connect(None)
@@ -134,7 +134,7 @@ class Client:
     def _connect(self, token: bytes | None) -> tuple[Channel, bytes]:
         """Return a connection and the session's token.
 
-        A server drops who is slow to prove its key, which on a busy machine can be anybody: then it is asked again.
+        The server drops a client that authenticates slowly, as any may on a busy machine. Such a failure is retried.
         """
         until = monotonic() + ANSWER_SECONDS
         while True:
@@ -145,7 +145,7 @@ class Client:
                 if monotonic() - began < AUTHENTICATE_SECONDS or monotonic() > until:
                     raise
 
-    def authenticate(self) -> None:
+    def verify_key(self) -> None:
         """Open a connection with the key as it is known now; the session may have begun with another.
 
         Raises:
@@ -205,7 +205,7 @@ class Client:
         ) from None  # the message has the cause
 
     def _end(self, failure: BaseException) -> BaseException:
-        """End the session because a connection broke, and return why it really did."""
+        """End the session after a connection broke. Return the cause: `ClosedError` if the server had said `Bye`."""
         with self._lock:
             if self._failure is None:
                 with contextlib.suppress(BrokenChannel, msgspec.MsgspecError):
@@ -225,7 +225,7 @@ class Client:
             self._anchor.send(encode(m.Goodbye()))
 
     def forget(self) -> None:
-        """Close in a forked child what belongs to the parent."""
+        """In a forked child, close the parent's sockets."""
         self._is_forked = True
         self._failure = ClosedError(
             "this handle belongs to the process that made it and this is a forked child of that one; make a new "
@@ -244,7 +244,7 @@ class Client:
             ClosedError: the server has been closed, or this is a forked child.
             UnavailableError: the server is gone.
             ResourceExhaustedError: this process can open no more files. The session goes on.
-            GradQuorumError: the call might wait for itself: see `reentrancy.py`.
+            GradQuorumError: the call might deadlock: see `protocol/reentrancy.py`.
         """
         self.check()
         check_outside(self.path)
@@ -254,12 +254,12 @@ class Client:
         try:
             return Connection(self._connect(self._token)[0])
         except (UnavailableError, ClosedError) as error:
-            if self.alive:  # but lets nobody in: perhaps it can open no more files. Other calls go on
+            if self.alive:  # but it accepts no connection, perhaps for lack of descriptors. Other calls go on
                 raise
             self._raise_ended(self._end(error), outcome_known=True)
 
     def check_in(self, connection: Connection) -> None:
-        """Give a connection back whose call has ended."""
+        """Return a connection to the pool after its call."""
         idle = self._idle[_in_main_thread()]
         if self._failure is None and len(idle) < _MAX_IDLE:
             idle.append(connection)

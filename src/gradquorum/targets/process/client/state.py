@@ -46,7 +46,7 @@ def receive_state(client: Client, handle: int) -> dict[str, NDArray[Any]]:
 
 
 def send_state(client: Client, handle: int, sender: Sender, state: Mapping[str, Any]) -> None:
-    """Let a state take the place of what the round holds.
+    """Load a state into the round.
 
     Raises:
         GradQuorumError: what the server answered. Nothing has changed.

@@ -1,4 +1,4 @@
-"""Takes that nobody blocks on: each waits in a thread of its own, and hands its result to a future or a coroutine."""
+"""Client side of non-blocking takes: each waits in its own thread, then resolves a future or a coroutine."""
 
 from __future__ import annotations
 
@@ -59,10 +59,10 @@ class ThreadedTake:
         self._withdrawn = False
         self._ended = SignalSafeEvent()
         self.done = SignalSafeEvent()
-        """Open once nothing is left to do."""
+        """Set when the take has ended and its connection is released."""
         self._connection: Connection | None = None
         self._claims = [None]
-        """Who pops this has the connection: the thread, or who could not start it. One C call, so that both can try."""
+        """Ownership token of the connection. `list.pop` is atomic, so either the thread or a failed `start` gets it."""
 
     def start(self) -> None:
         """Queue the take and start the thread. If that is cut off, the thread may run nevertheless."""
@@ -118,7 +118,7 @@ class ThreadedTake:
             self.withdraw(0)
 
     def _on_detached(self) -> None:
-        """Let who cancels know what became of it."""
+        """Record that the take can no longer be withdrawn, and wake a waiting `withdraw`."""
         with self._lock:
             self._answered = True
         self._ended.set()
@@ -136,7 +136,7 @@ class ThreadedTake:
 
 
 class Handover(Generic[T]):
-    """How a result gets from the thread of a take to a coroutine. It is delivered when the coroutine has it.
+    """Passes a result from a take's thread to a coroutine. The round counts as delivered once the coroutine has it.
 
     The thread waits until the coroutine has accepted or refused it, or can do neither because its loop is closed.
     """
@@ -162,8 +162,8 @@ class Handover(Generic[T]):
             if self._loop.is_closed():
                 break
         if self._accepted:
-            # Any question: it is answered when the server has heard that the round arrived. That itself has no reply:
-            # the server would take the round back if it could not send one.
+            # Any request will do: its reply shows that the server has handled the `Acknowledge`. That one asks for no
+            # reply, because the server would roll the take back if it could not send one.
             self._client.exchange(connection, to_control(self._handle, IsClosed()))
         if not self._accepted:
             raise BrokenChannel("nobody waits for the round any more")
@@ -180,7 +180,7 @@ class Handover(Generic[T]):
             self._decided.set()
 
     def sync(self) -> bool:
-        """Wait a moment until the server knows what has become of the result; False if that is not decided.
+        """Wait briefly until the server knows whether the result was accepted; False if that is still undecided.
 
         A coroutine whose loop has been closed refuses it.
         """
@@ -192,7 +192,7 @@ class Handover(Generic[T]):
             if not self.job.withdraw(_SYNC_SECONDS):
                 self.refuse()
         self.job.done.wait(_SYNC_SECONDS)
-        return True  # or soon: nobody else is held up
+        return True  # even if the wait timed out: other calls must not be held up
 
     def accept(self) -> None:
         """Keep the result. In the coroutine."""

@@ -67,7 +67,7 @@ def open_remote(address: str, shared_name: str, spec: RoundSpec | None, create: 
         if type(reply) is m.Failure:
             return reply
         target = ProcessTarget(client, shared_name, reply, spec or from_spec(reply.spec))
-        connection.channel.send(encode(m.Release(())))  # says that the handle has arrived: else the server closes it
+        connection.channel.send(encode(m.Release(())))  # confirms the handle; otherwise the server closes it
         return target
 
     target: ProcessTarget = client.with_connection(begin)
@@ -98,7 +98,7 @@ class ProcessTarget(AbstractTarget):
     # Applies
 
     def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
-        return self._sender.apply(gradients, options)  # the server knows what is wrong first, also with a closed handle
+        return self._sender.apply(gradients, options)  # the server picks the error, also for a closed handle
 
     def apply_plain(self, indices: Any, values: Any, options: ApplyOptions) -> ApplyReceipt | None:
         return self._sender.apply_plain(indices, values, options)
@@ -137,7 +137,7 @@ class ProcessTarget(AbstractTarget):
             self._client.fail(error)
 
     def _acknowledge(self, connection: Connection) -> None:
-        """Say that the round has arrived. If the server cannot be told, it has or will have the round again."""
+        """Acknowledge the round. If that fails, the server keeps the round for the next take."""
         try:
             # Signals, and with them Ctrl-C, come to the main thread only.
             final = threading.current_thread() is not threading.main_thread()
@@ -149,7 +149,7 @@ class ProcessTarget(AbstractTarget):
             self._client.check_in(connection)
 
     def _merged(self, connection: Connection, taken: m.Taken) -> Merged:
-        """Return a round that has arrived, its arrays where they arrived."""
+        """Decode a `Taken` reply. The arrays are views of the memory in which they came."""
         memory: Any = taken.inline
         if memory is None:
             try:
@@ -245,7 +245,7 @@ class ProcessTarget(AbstractTarget):
         return ThreadedTake(self._client, queue, wait, on_reply, on_error, on_withdrawn, is_orphan)
 
     def _queue(self, num_required: int, timeout: float | None, exact: bool) -> Connection:
-        """Put a take that nobody blocks on in the queue, and return the connection over which it is answered."""
+        """Queue a non-blocking take, and return the connection on which its reply will come."""
         self._check_open()
         self._sync_handovers()
         client = self._client
@@ -263,7 +263,7 @@ class ProcessTarget(AbstractTarget):
         return connection
 
     def _sync_handovers(self) -> None:
-        """Let the server know first what has become of the rounds that coroutines have taken or refused."""
+        """Wait until the server knows which rounds this process's coroutines have accepted or refused."""
         for handover in tuple(self._client.handovers):
             if handover.sync():
                 self._client.handovers.discard(handover)

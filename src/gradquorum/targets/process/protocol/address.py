@@ -1,4 +1,4 @@
-"""Where a server is found: its socket, and the key beside it."""
+"""A server's address: its Unix socket, and the key file beside it."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ from gradquorum.core.system.clock import monotonic
 _KEY_SUFFIX = ".key"
 _KEY_BYTES = 32
 _MARK = b"gradquorum server\n"
-"""How keys begin that servers make: so they know the file of a dead one from any other."""
+"""Prefix of generated keys. It tells a dead server's key file from an unrelated file."""
 _NAME = "server"
-"""Of a socket in a directory of its own."""
+"""Name of the socket in a generated directory."""
 _PREFIX = "gradquorum-"
-"""Of the names of such directories."""
+"""Prefix of generated directories."""
 _DEAD_AFTER_SECONDS = 60.0
 """A server that has just begun may not have locked its key file yet."""
 _MAX_KEY_BYTES = 4096
 _ROOT = 0
 _MAX_PATH_BYTES = 107
-"""Of a Unix socket on Linux."""
+"""Linux's limit on the path of a Unix socket."""
 _MAX_BACKLOG = 2**16 - 1
-"""Linux makes it as much as it allows (net.core.somaxconn)."""
+"""Linux caps it at net.core.somaxconn."""
 _DIAL_SECONDS = 30.0
 _REDIAL_SECONDS = 0.01
 
@@ -43,7 +43,7 @@ _keys: dict[str, bytes] = {}
 
 
 sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
-"""All connected ones. A forked child closes them: the other side must see the end when the parent ends."""
+"""All connected sockets. A forked child closes them, so that the other side sees EOF when the parent ends."""
 
 
 def _after_fork() -> None:
@@ -55,7 +55,7 @@ os.register_at_fork(after_in_child=_after_fork)
 
 
 def is_from_signal_handler(error: BaseException) -> bool:
-    """Tell whether a signal handler raised this to limit the time of a call. That of a system call has a number."""
+    """Return whether this is a TimeoutError from the program's signal handler. A system call's has an errno."""
     return isinstance(error, TimeoutError) and error.errno is None
 
 
@@ -194,7 +194,7 @@ def _start_one(path: str) -> str:
 
 
 class Address:
-    """The socket of one server, its key file, and its right to be there: a lock on the key file, for its lifetime.
+    """A server's socket and key file. A lock on the key file reserves the address for the server's lifetime.
 
     The folder of the path is made, for this user only, if it is not there; it is left when the server ends.
     """
@@ -288,7 +288,7 @@ class Address:
         return listener
 
     def refresh(self) -> None:
-        """Keep the files from looking old: there are programs that tidy up folders for temporary files."""
+        """Touch the files, so that cleaners of temporary folders leave them alone."""
         for path in (self.path, self.path + _KEY_SUFFIX):
             with contextlib.suppress(OSError):
                 os.utime(path)
@@ -307,7 +307,7 @@ class Address:
             _unlink(self.path)
             _unlink(self.path + _KEY_SUFFIX)
         with contextlib.suppress(OSError):
-            self.listener.shutdown(socket.SHUT_RDWR)  # wakes who accepts
+            self.listener.shutdown(socket.SHUT_RDWR)  # wakes the accepting thread
         self.listener.close()
         self._remove_directory()
         with contextlib.suppress(OSError):
@@ -330,7 +330,7 @@ class Address:
 
     def _remove_directory(self) -> None:
         if self._directory is not None:
-            _remove_place(self._directory)
+            _remove_server_directory(self._directory)
 
 
 def _make_directory() -> str:
@@ -357,7 +357,7 @@ def _remove_dead_directories() -> None:
             is_old = time.time() - os.fstat(file.fileno()).st_mtime > _DEAD_AFTER_SECONDS
             if is_old and _is_key(file.fileno()):
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                _remove_place(os.path.dirname(name))
+                _remove_server_directory(os.path.dirname(name))
 
 
 def _is_key(file: int) -> bool:
@@ -367,7 +367,7 @@ def _is_key(file: int) -> bool:
     return is_ours and os.pread(file, len(_MARK), 0) in (b"", _MARK)
 
 
-def _remove_place(directory: str) -> None:
+def _remove_server_directory(directory: str) -> None:
     """Remove a server's files, and their directory if nobody has put anything else there."""
     socket_path = os.path.join(directory, _NAME)
     _unlink(socket_path)
@@ -391,7 +391,7 @@ def _make_folder(folder: str) -> str | None:
 
 
 def _is_answered(path: str) -> bool:
-    """Tell whether somebody listens at a socket."""
+    """Return whether a process listens at the socket."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
         sock.setblocking(False)
         try:

@@ -1,12 +1,12 @@
-"""The wire: whole messages of bytes over a Unix socket, with caps and deadlines, and descriptors from the server.
+"""Framed messages and file descriptors over a Unix socket, with size limits and timeouts.
 
-A message is framed as `multiprocessing.connection` frames bytes, with whose handshake a conversation begins, by fewer
-steps of Python than it takes. What goes over the wire is never an object.
+Framing and the authentication handshake are those of `multiprocessing.connection`; the framing is done here because
+that is faster. Nothing is ever pickled.
 
-Whoever writes to a side that has gone gets an error and no signal: a program that lets SIGPIPE end it, so that it can
-be piped into `head`, would die of another's death.
+A write to a closed socket raises an error but no SIGPIPE, which would kill a program that has restored that signal's
+default action.
 
-Waits with a deadline are polls. The timeouts of a socket begin anew with each signal, such as a profiler's.
+Timeouts use `poll`, because a socket's own timeout restarts with each signal, such as a profiler's.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ from gradquorum.targets.process.protocol.address import is_from_signal_handler, 
 from gradquorum.targets.process.protocol.messages import MAX_MESSAGE_BYTES
 
 ANSWER_SECONDS = 30.0
-"""Whoever hears nothing for so long takes the other side for dead."""
+"""After so long a silence the other side counts as dead."""
 AUTHENTICATE_SECONDS = 2.0
-"""A server drops who has not proven its key by then."""
+"""The server drops a client that has not authenticated by then."""
 HEARTBEAT_SECONDS = 5.0
 """How often the server says that a reply is still to come."""
 _LENGTH = struct.Struct("!i")
-"""Before each message. A negative one would announce a message longer than anybody reads."""
+"""Length prefix of each message. A negative length is refused."""
 _READ_AHEAD_BYTES = 1 << 13
 """Most messages are shorter: they come with their length in one system call."""
 _AT_ONCE = socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL
@@ -47,16 +47,16 @@ _FIRST_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS = 0.001, 0.05
 
 
 def frame(message: bytes) -> bytes:
-    """Return a message as it goes over the wire."""
+    """Return a message with its length prefix."""
     return _LENGTH.pack(len(message)) + message
 
 
 class BrokenChannel(Exception):
-    """The other side is gone, does not answer, or does not speak our language. Never leaves the package."""
+    """The other side is gone, does not answer, or breaks the protocol. Never reaches the user."""
 
 
 class _HandshakeAdapter:
-    """A channel, as the handshake of `multiprocessing.connection` uses a connection."""
+    """Gives a channel the two methods that the handshake of `multiprocessing.connection` calls."""
 
     def __init__(self, channel: Channel) -> None:
         self.send_bytes, self.recv_bytes = channel.send, channel.receive
@@ -78,14 +78,14 @@ class Channel:
         self._timeout = timeout
         self._socket = sock
         self._descriptor = sock.fileno()
-        """-1 once it is closed: no system call takes it for another file's."""
+        """-1 once closed, so that no system call hits another file that reuses the number."""
         self._lock = threading.Lock()
         """Held while a message is sent, which may take long, and while the descriptor is closed."""
         self._open_lock = threading.Lock()
         """Held while the descriptor is closed, or borrowed for a call that does not wait. Taken after `_lock`."""
         self._poll: select.poll | None = None
         self._ahead = b""
-        """What was read beyond the last message. Only the receiving thread touches it."""
+        """Bytes read beyond the last message. Only the receiving thread touches them."""
         sockets.add(sock)
 
     def __del__(self) -> None:
@@ -149,7 +149,7 @@ class Channel:
     def is_left_unread(self) -> bool:
         """Wait until the other side has read all that was sent; True if it closes without, as a killed process does.
 
-        For the receiving thread. False after `ANSWER_SECONDS`: who is only stopped may still read it.
+        For the receiving thread. False after `ANSWER_SECONDS`: a process that is only stopped may still read it.
         """
         until, pause = monotonic() + ANSWER_SECONDS, _FIRST_PAUSE_SECONDS
         while self._has_unread() and monotonic() < until:  # no poll tells when that ends
@@ -163,7 +163,7 @@ class Channel:
         return any(fcntl.ioctl(self._descriptor, termios.TIOCOUTQ, bytes(4)))
 
     def sender(self, message: bytes) -> Callable[[], Any]:
-        """Return one C call that sends a short message if that needs no wait, whoever else is sending."""
+        """Return a callable that sends a short message in one C call, without waiting and without the send lock."""
         return functools.partial(self._socket.send, frame(message), _AT_ONCE)
 
     def receive(self, max_bytes: int = MAX_MESSAGE_BYTES, *, ahead: bool = False) -> bytes:
@@ -171,8 +171,8 @@ class Channel:
 
         Args:
             max_bytes: how long it may be.
-            ahead: read what has come behind it, too, which saves a system call. Not where a descriptor may follow: who
-                reads past one loses it.
+            ahead: read what has come behind it, too, which saves a system call. Not where a descriptor may follow:
+                reading past one loses it.
 
         Raises:
             BrokenChannel: the other side is gone or silent for too long, or the message is too long.
@@ -207,7 +207,7 @@ class Channel:
         return data
 
     def _wait_for_data(self) -> None:
-        """Wait for it if there is a timeout. Who is killed in a poll leaves it unread; a read would still take it."""
+        """Wait for data if there is a timeout. A process killed in `poll` leaves the data unread; `read` would not."""
         timeout = self._timeout
         # Twice, as a signal handler may have used up the time.
         if timeout is not None and self._descriptor >= 0 and not self._polls_in(timeout) and not self._polls_in(0):
@@ -245,7 +245,7 @@ class Channel:
 
     @property
     def has_read_ahead(self) -> bool:
-        """Whether there is something to receive of which a poll of the descriptor does not tell."""
+        """Whether data is buffered here, which a poll of the descriptor does not show."""
         return bool(self._ahead)
 
     @property
@@ -267,7 +267,7 @@ class Channel:
             return True
 
     def challenge(self, key: bytes) -> None:
-        """Let the other side prove that it knows the key, then prove that we do.
+        """Authenticate as the server: the client proves that it knows the key, then we do.
 
         Raises:
             BrokenChannel: it does not.
@@ -275,21 +275,21 @@ class Channel:
         self._prove(key, connection.deliver_challenge, connection.answer_challenge)
 
     def authenticate(self, key: bytes) -> None:
-        """Do the same from the other side."""
+        """Authenticate as the client: the counterpart of `challenge`."""
         self._prove(key, connection.answer_challenge, connection.deliver_challenge)
 
     def _prove(self, key: bytes, *steps: Callable[[Any, bytes], None]) -> None:
-        words = _HandshakeAdapter(self)
+        adapter = _HandshakeAdapter(self)
         try:
             for step in steps:
-                step(words, key)
+                step(adapter, key)
         except AuthenticationError as error:
             raise BrokenChannel("the authentication key is not the right one") from error
         except AssertionError as error:
             raise _broken(error) from error
 
     def shut_down(self, how: int = socket.SHUT_RDWR) -> None:
-        """End the conversation: whoever receives, here or there, sees the end."""
+        """Shut the socket down: receivers on both sides see EOF."""
         with self._open_lock, contextlib.suppress(OSError):
             self._socket.shutdown(how)
 
@@ -308,7 +308,7 @@ class Channel:
 
 
 def _broken(error: BaseException) -> BrokenChannel:
-    """Return what an error of a conversation comes to; one that is the program's own is raised as it is."""
+    """Convert an I/O error to `BrokenChannel`; re-raise one that came from the program's signal handler."""
     if is_from_signal_handler(error):
         raise error
     return BrokenChannel(str(error) or "the connection was closed")

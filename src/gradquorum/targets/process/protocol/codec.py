@@ -1,4 +1,4 @@
-"""How messages become bytes and are read again, and who may send which."""
+"""Serialization of messages, and conversion of errors, specs and overviews to and from them."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ FROM_SERVER = msgspec.msgpack.Decoder(
 )
 encode = msgspec.msgpack.Encoder().encode
 _ALWAYS_READ_BYTES = 1 << 14
-"""Every request that is shorter keeps all caps: an inline gradient is, and no group of too many members."""
+"""A shorter request cannot exceed any limit, so it is sent unchecked."""
 _MAX_CHARACTERS = m.MAX_TEXT_BYTES // 4
 
 _ERRORS: dict[str, type[GradQuorumError]] = {
@@ -68,7 +68,7 @@ _ERRORS: dict[str, type[GradQuorumError]] = {
 
 
 def encode_request(message: Struct) -> bytes:
-    """Encode what a client says, if a server will read it: one that is sent what it will not ends the session.
+    """Encode a request, and check it against the server's limits: the server drops a client that exceeds them.
 
     Raises:
         InvalidArgumentError: it is too long.
@@ -92,7 +92,7 @@ def encode_request(message: Struct) -> bytes:
 
 
 def to_failure(error: BaseException) -> m.Failure:
-    """Return an error as it travels."""
+    """Encode an error. One that is not this library's is wrapped first."""
     if not isinstance(error, GradQuorumError):
         if isinstance(error, MemoryError):
             error = ResourceExhaustedError(f"the server has no memory: {error or 'allocation failed'}")
@@ -105,7 +105,7 @@ def to_failure(error: BaseException) -> m.Failure:
 
 
 def to_error(failure: m.Failure) -> GradQuorumError:
-    """Return an error that has travelled, as it was."""
+    """Decode the result of `to_failure`."""
     cls = _ERRORS.get(failure.error, GradQuorumError)
     numbers: dict[str, Any] = {name: failure.numbers.get(name) for name in cls._numbers if name != "left"}
     if "left" in cls._numbers:
@@ -117,7 +117,7 @@ def to_error(failure: m.Failure) -> GradQuorumError:
 
 
 def to_spec(spec: RoundSpec) -> m.Spec:
-    """Return the spec of a round as it travels.
+    """Encode the spec of a round.
 
     Raises:
         InvalidArgumentError: it weighs late gradients by a function of the user's.
@@ -139,7 +139,7 @@ def to_spec(spec: RoundSpec) -> m.Spec:
 
 
 def from_spec(spec: m.Spec) -> RoundSpec:
-    """Return the spec of a round that has travelled, checked as that of a local one is.
+    """Decode a spec, and validate it like that of a local round.
 
     Raises:
         InvalidArgumentError: there can be no such round.
@@ -158,7 +158,7 @@ def from_spec(spec: m.Spec) -> RoundSpec:
 
 
 def to_json(spec: RoundSpec) -> str | None:
-    """Return the spec of a round as text for a file; None if it weighs late gradients by a function of the user's."""
+    """Encode a spec for a checkpoint; None if its staleness policy is a user's function."""
     try:
         return msgspec.json.encode(to_spec(spec)).decode()
     except InvalidArgumentError:
@@ -166,7 +166,7 @@ def to_json(spec: RoundSpec) -> str | None:
 
 
 def from_json(text: str) -> RoundSpec:
-    """Return the spec that `to_json` has written; an engine that is not here, which gave the same bits, is left out.
+    """Decode the result of `to_json`. An engine that is not installed is dropped: all give the same bits.
 
     Raises:
         InvalidArgumentError: it is none, or there can be no such round.

@@ -1,4 +1,4 @@
-"""Control operations as messages, and back. Nothing here knows a single one of them."""
+"""Encoding of control operations and their results, generic over `OPERATIONS`."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def from_control(message: m.Control, read_worker: Callable[[bytes], Worker]) -> 
 
 
 def from_result(operation: Operation[T], reply: m.Result) -> T:
-    """Return what an operation has returned in the server."""
+    """Decode the result of an operation."""
     result: T = msgspec.convert(reply.value, _result_type(type(operation).__name__))
     return result
 

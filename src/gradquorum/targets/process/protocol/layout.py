@@ -1,4 +1,4 @@
-"""How the arrays of gradients and results lie in memory: one after the other, each aligned, in an order both know.
+"""Memory layout of gradients and results: aligned arrays, one after the other, in a fixed order.
 
 A gradient has for each sparse member its ids and its values, for each dense one its values. A result has besides,
 for each sparse member, its counts. Nothing but the sizes travels; each side computes the rest. The gradient of one
@@ -129,7 +129,7 @@ def is_lent(specs: Sequence[Spec], parts: Sequence[Part]) -> bool:
 
 
 def num_gradient_bytes(specs: Sequence[Spec], parts: Sequence[Part], *, ids: bool = True) -> int:
-    """Return the bytes of the ids, unless without them, and values of a gradient of such parts, as its round counts."""
+    """Return the size of a gradient as its round counts it: the values and, if `ids`, the indices."""
     num_bytes, id_bytes = 0, _INT64.itemsize if ids else 0
     for spec, part in zip(specs, parts, strict=True):
         if part.shape is not None and part.late_error is None:
@@ -139,7 +139,7 @@ def num_gradient_bytes(specs: Sequence[Spec], parts: Sequence[Part], *, ids: boo
 
 
 def late_error_of(part: Part) -> str | None:
-    """Return what a client found wrong with a part, unless the round's row shape is violated too."""
+    """Return the client's validation error for a part. The round raises it unless its row shape is violated too."""
     return None if part.late_error is None else from_text(part.late_error)
 
 

@@ -1,4 +1,4 @@
-"""Shared memory: memory files that the server makes, and counts. Nobody ever takes a descriptor from a client."""
+"""Allocation and accounting of shared memory. Only the server makes it; it accepts no descriptor from a client."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from gradquorum.core.errors import ResourceExhaustedError
 from gradquorum.core.system.memfd import make_sealed, map_shared
 
 _LARGE_BYTES = 1 << 24
-"""From here on it is worth asking first whether there is so much memory."""
+"""From this size on, the available memory is checked first."""
 
 
 def _available_bytes() -> int:
-    """Return how much memory this process can still get without anybody being killed for it, as far as Linux tells."""
+    """Return how much memory this process can still allocate before the OOM killer acts, as far as Linux tells."""
     available = 2**63
     with contextlib.suppress(OSError, ValueError, IndexError, StopIteration), open("/proc/meminfo") as file:
         kilobytes = next(line.split()[1] for line in file if line.startswith("MemAvailable:"))
@@ -82,7 +82,7 @@ class SharedMemory:
         self._alive: dict[weakref.ref[Any], int] = {}
         """The mappings, and how large each is."""
         self._dead: SimpleQueue[weakref.ref[Any]] = SimpleQueue()
-        """Mappings that died, in whatever thread: to put one here is one C call."""
+        """Mappings that were garbage-collected, in any thread. `put` is one C call."""
 
     def _account(self) -> None:
         with contextlib.suppress(Empty):

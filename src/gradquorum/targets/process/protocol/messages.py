@@ -1,7 +1,7 @@
-"""What clients and server say to each other: a small set of typed messages with capped lengths.
+"""The messages between client and server: typed, with capped lengths.
 
-Every message is a msgpack array that begins with its number. What cannot be decoded is no message: the connection
-that it came over is closed. `encoding.py` reads and writes them.
+Every message is a msgpack array that begins with its number. A message that cannot be decoded closes its connection.
+`codec.py` serializes them.
 
 `docs/internals.md` has the table of messages.
 """
@@ -16,13 +16,13 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.rounds.records import Overview
 
 VERSION = 2
-"""Of the protocol. Client and server of different versions part at once, and say so."""
+"""Protocol version. The handshake fails with a clear error if client and server differ."""
 MAX_MESSAGE_BYTES = 1 << 20
-"""Nobody reads a longer one."""
+"""Limit on the length of a request."""
 MAX_TEXT_BYTES = 1 << 18
 MAX_MEMBERS = 4096
 MAX_IDS = 4096
-"""So many handles or blocks are spoken of in one message."""
+"""Limit on the handles or blocks that one message names."""
 
 Int64 = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
 Size = Annotated[int, Meta(ge=0, le=2**63 - 1)]
@@ -38,16 +38,16 @@ class _Message(Struct, array_like=True, gc=False):
     pass
 
 
-# What both sides say about arrays
+# Parts of messages
 
 
 class Part(_Message):
-    """One member of a gradient or of a result. Where its arrays lie follows from this: see `parts.py`."""
+    """One member of a gradient or result. `layout.py` computes from it where the arrays lie."""
 
     num_rows: Size | None
     """None for a dense member."""
     shape: Sizes | None
-    """Of a row (dense: of the array); None if there is none."""
+    """Shape of a row, or of a dense array; None if the member is left out."""
     late_error: Text | None = None
 
 
@@ -65,17 +65,17 @@ class MemberSpec(_Message):
 
 
 class Spec(_Message):
-    """All that fixes what a round does."""
+    """The spec of a round. Also stored in checkpoints, so its fields are file format."""
 
     kind: Text
     members: Annotated[tuple[MemberSpec, ...], Meta(max_length=MAX_MEMBERS)]
     options: Annotated[dict[str, str | int | bool | None], Meta(max_length=32)]
     """All but `staleness`."""
     staleness: Annotated[tuple[Word, ...], Meta(max_length=8)] = ("_Strict",)
-    """The policy in words: no code ever travels."""
+    """The staleness policy as name and numbers: code never travels."""
 
 
-# What clients say
+# Requests
 
 
 class Hello(_Message, tag=1):
@@ -141,7 +141,7 @@ class Take(_Message, tag=7):
 
     handle: Size
     number: Size
-    """Of the take among those of this connection."""
+    """Sequence number of the take on this connection."""
     num_required: Int64
     timeout: Seconds
     exact: bool
@@ -165,7 +165,7 @@ class Retract(_Message, tag=10):
     """The result was lost after all: the round is not delivered. Has no reply."""
 
     number: Size
-    """Of the take. Another one's round stays delivered."""
+    """Sequence number of the take. A `Retract` for any other take is ignored."""
 
 
 class Control(_Message, tag=11):
@@ -209,19 +209,19 @@ class Goodbye(_Message, tag=16):
 
 
 class LoadState(_Message, tag=18):
-    """Put a state that lies in a block in the place of what the round holds. The block is no more afterwards."""
+    """Load the state that lies in a block into the round. This frees the block."""
 
     handle: Size
     block: Size
     table_bytes: Size
-    """At its beginning: see `states.py`."""
+    """Length of the table at the block's start: see `state.py`."""
 
 
 class GetOverviews(_Message, tag=19):
-    """Ask what there is to see of all rounds."""
+    """Ask for monitoring snapshots of all rounds."""
 
 
-# What the server says
+# Replies
 
 
 class Welcome(_Message, tag=32):
@@ -238,7 +238,7 @@ class Opened(_Message, tag=33):
     engine_name: Text
     spec: Spec | None
     num_workers: Size
-    """Those that were live already."""
+    """Workers that were already live."""
 
 
 class Lent(_Message, tag=34):
@@ -251,18 +251,18 @@ class Lent(_Message, tag=34):
 
 
 class Judged(_Message, tag=35):
-    """What became of a gradient."""
+    """The receipt of an apply, and news of the connection's blocks."""
 
     status: Annotated[int, Meta(ge=0, le=15)]
     step: Int64
     lag: Annotated[int, Meta(ge=0)]
-    """Between two steps of int64: below 2**64, as all that msgpack can say."""
+    """The difference of two int64 steps, which msgpack's unsigned 64 bits can hold."""
     num_accumulated: Size
     first_status: Annotated[int, Meta(ge=0, le=15)] | None
     freed: Ids
     """Blocks that this connection may write to again."""
     reclaimed: Ids
-    """Blocks that are no more."""
+    """Blocks that the server has freed."""
 
 
 class Taken(_Message, tag=36):
@@ -322,10 +322,10 @@ class State(_Message, tag=46):
 
 
 class Reclaimed(_Message, tag=47):
-    """Nothing has happened: the block was needed elsewhere before it was offered. To be written to another one."""
+    """The request had no effect, because the server had freed its block. The client retries with another."""
 
     reclaimed: Ids
-    """Blocks that are no more."""
+    """Blocks that the server has freed."""
 
 
 class Overviews(_Message, tag=48):
@@ -336,6 +336,6 @@ class Overviews(_Message, tag=48):
 
 
 def check(condition: bool, words: str) -> None:
-    """Refuse a message whose fields cannot be. Only a broken or hostile client sends one."""
+    """Refuse a message with invalid fields. Only a broken or hostile client sends one."""
     if not condition:
         raise InvalidArgumentError(f"message: {words}")

@@ -1,4 +1,4 @@
-"""Calls that would wait for themselves, where a server and its client are in one process.
+"""Deadlock guard for a process that is both a server and its client.
 
 A finalizer or a signal handler can run inside of the server: in one of its threads, or in any thread that is in a call
 on one of its rounds. If it calls the server over the socket, another thread has to answer, and may need a lock that
@@ -15,7 +15,7 @@ from gradquorum.core.errors import GradQuorumError
 _logger = logging.getLogger("gradquorum")
 
 _servers: dict[str, Callable[[], bool]] = {}
-"""Those of this process by address, and what says whether the thread that asks is inside. It takes no lock."""
+"""The servers of this process by address, each with a lock-free test of whether the calling thread is in it."""
 
 
 def remember(path: str, is_inside: Callable[[], bool]) -> None:
@@ -30,7 +30,7 @@ def forget(path: str, is_inside: Callable[[], bool]) -> None:
 
 
 def forget_all() -> None:
-    """Forget them in a forked child: they are the parent's."""
+    """Forget all servers in a forked child: they are the parent's."""
     _servers.clear()
 
 
@@ -54,6 +54,6 @@ def check_outside(path: str) -> None:
 
 
 def log_discarded(count: int) -> None:
-    """Say how many gradients a close has discarded whose caller does not hear of it."""
+    """Log the gradients discarded by a deferred close, whose caller gets no count."""
     if count:
         _logger.warning("%d gradients were discarded: a signal handler or finalizer closed their accumulator", count)

@@ -1,4 +1,4 @@
-"""The state of a round on its way between client and server: in one piece of memory, as it may be large.
+"""Memory layout of a round's state between client and server: one buffer, since it may be large.
 
 The memory begins with a table, the name, dtype and shape of each array in msgpack; the arrays follow in that order,
 each aligned.
@@ -22,7 +22,7 @@ from gradquorum.targets.process.protocol import messages as m
 from gradquorum.targets.process.protocol.layout import num_bytes_of, write_file
 
 _DTYPES = {dtype.str: dtype for dtype in map(np.dtype, "BHILQbhilqefd")}
-"""Those of states; no others are let in."""
+"""The only dtypes that a state may hold."""
 
 
 class _Entry(msgspec.Struct, array_like=True, gc=False):
@@ -36,10 +36,10 @@ _from_table = msgspec.msgpack.Decoder(list[_Entry])
 
 
 def state_arrays(state: Mapping[str, Any]) -> list[NDArray[Any]]:
-    """Return what goes into memory for a state: its table, as bytes, and then its arrays.
+    """Return the arrays to write for a state: its table, as bytes, and then its own arrays.
 
     Raises:
-        InvalidArgumentError: it is none.
+        InvalidArgumentError: it is not a state.
     """
     entries = []
     for name, array in state.items() if isinstance(state, Mapping) else [(None, None)]:
@@ -56,7 +56,7 @@ def unpack(memory: NDArray[np.uint8], table_bytes: int) -> dict[str, NDArray[Any
     """Return the state that lies in some memory, as views of it. What the arrays mean remains to be checked.
 
     Raises:
-        ValueError: there is none.
+        ValueError: the memory holds no valid state.
     """
     if table_bytes > len(memory):
         raise ValueError("the table does not fit into its memory")

@@ -62,7 +62,7 @@ def handle_lend(server: ServerContext, peer: Peer, message: m.Lend) -> tuple[m.L
 
 def handle_apply(server: ServerContext, peer: Peer, message: m.Apply) -> m.Judged | m.Reclaimed:
     """Apply a gradient; the reply also tells the client which of its blocks are free or gone."""
-    receipt = _judge(server, peer, message)  # what it read has died by now, unless it is lent
+    receipt = _judge(server, peer, message)  # its views of the block are gone by now, unless lent
     if receipt is None:
         return m.Reclaimed(peer.buffers.reclaimed())
     if server.budget.waiting:  # others need the memory: the client is not to keep it
@@ -71,9 +71,9 @@ def handle_apply(server: ServerContext, peer: Peer, message: m.Apply) -> m.Judge
 
 
 def _judge(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt | None:
-    """Judge a gradient; None if its block has been reclaimed meanwhile."""
+    """Validate a gradient and give it to its round; None if its block has been freed meanwhile."""
     deadline, peer.deadline = peer.deadline, None
-    # First: the client hears that a block is free again only if it has been read.
+    # Read first: only a block that has been read is reported as free again, also after an error.
     memory = (
         np.frombuffer(message.inline or b"", np.uint8) if message.block is None else _read(server, peer, message.block)
     )
@@ -92,7 +92,7 @@ def _judge(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt 
     lend = False
     if message.block is not None and len(memory) >= LEND_FROM_BYTES and peer.buffers.admit_loan():
         lend = is_lent(hosted.members, message.parts)
-        if lend:  # but for the ids; what is copied after all is read no longer than that takes
+        if lend:  # without the ids, which are copied. If the round copies the rest too, the mark ends with the read
             peer.buffers.mark_lent(message.block, num_gradient_bytes(hosted.members, message.parts, ids=False))
     options = ApplyOptions(message.local_step, worker, message.sequence, message.weight, lend, message.timeout)
     if (
@@ -100,7 +100,7 @@ def _judge(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt 
         and (message.block is not None or server.budget.max_bytes is None)
         and (worker is None or peer.session.has_joined(hosted, worker))
         and len(message.parts) == 1
-    ):  # there is nothing to wait for: check and apply in one go
+    ):  # fast path: nothing to wait for, so validate and apply in one call
         part = message.parts[0]
         is_sound = part.shape is not None and len(part.shape) < MAX_DIMS and part.late_error is None
         if is_sound and part.num_rows is not None:
@@ -121,10 +121,10 @@ def _judge(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt 
 
 
 def _read(server: ServerContext, peer: Peer, block: int) -> NDArray[np.uint8] | None:
-    """Return the memory of a block, or None if there is no room any more for a copy of what is in it."""
+    """Return the memory of a block, or None if it was freed, as when the budget has no room for a copy of it."""
     budget = server.budget
     if budget.max_bytes is not None and not budget.has(peer.buffers.kept_bytes(block)):
-        peer.buffers.recall()  # one that it has asked for since then stays: room was found for that
+        peer.buffers.recall()  # spares a newly lent block, for which the budget has found room
     return peer.buffers.read(block)
 
 
@@ -152,6 +152,6 @@ def _gradients(hosted: HostedRound, views: list[Any], parts: tuple[m.Part, ...])
 
 
 def _sparse(spec: SparseSpec, where: str, indices: Any, values: Any) -> CheckedSparse:
-    """Check a sparse gradient. The client has done so; an honest one goes the short way."""
+    """Validate a sparse gradient. One from a well-behaved client passes the fast check."""
     ids = indices.copy()  # from here on the client cannot change them
     return plain_sparse(spec, ids, values) or check_sparse(spec, where, ids, values)[0]

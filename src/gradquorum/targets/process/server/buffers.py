@@ -1,4 +1,4 @@
-"""The blocks of shared memory that one connection may write gradients to, and which of them rounds still read."""
+"""Pool of the shared-memory blocks that one connection writes gradients to."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ _COPIES_PER_BLOCK = 16
 
 
 class _Reader(weakref.ref[Any]):
-    """Watches the array through which a block is read."""
+    """Weak reference to the array through which a block is read."""
 
     __slots__ = ("lent_bytes", "number")
     number: int
     lent_bytes: int
-    """What a round holds there, instead of a copy of it."""
+    """Bytes that a round holds in the block instead of copying them."""
 
 
 class BufferPool:
-    """The thread of the connection calls this. Any may call `lent_bytes`, `is_awaited`, `reclaim` and `recall`.
+    """The blocks of one connection. Other threads may only use `lent_bytes`, `is_awaited`, `reclaim` and `recall`.
 
     Guarded by ``_lock``: all but ``_dead``, and ``_copied`` and ``_num_refused``, which only the thread of the
     connection changes.
@@ -40,15 +40,15 @@ class BufferPool:
     def __init__(self) -> None:
         self._lock = threading.RLock()
         self._reclaimed: list[int] = []
-        """Blocks that are no more, as the client has not heard yet."""
+        """Freed blocks that the client has not been told of yet."""
         self._blocks: dict[int, mmap.mmap] = {}
         self._next = 0
         self._awaited: set[int] = set()
         """Blocks that the client has asked for and not offered yet: it writes to them now."""
         self._readers: dict[int, _Reader] = {}
-        """Of the large blocks in use: when the array dies, nobody reads the block."""
+        """Readers of the large blocks in use. A block is unused once its array is garbage-collected."""
         self._dead: deque[Any] = deque()
-        """Arrays that died, in whatever thread: to append one is one C call."""
+        """Readers whose arrays were garbage-collected, in any thread. `append` is one C call."""
         self._copied: tuple[int, ...] = ()
         """The small block from which a gradient is being copied. It is free again when the request is answered."""
         self._num_refused = 0
@@ -71,7 +71,7 @@ class BufferPool:
                     self._awaited.discard(number)
 
     def kept_bytes(self, number: int) -> int:
-        """Return the size of a block that the client has used before, if it is copied from, else 0."""
+        """Return the size of a reused block whose gradient will be copied; 0 for any other block."""
         with self._lock:
             num_bytes = 0 if number in self._awaited or number not in self._blocks else len(self._blocks[number])
         return num_bytes if num_bytes < LEND_FROM_BYTES else 0
@@ -100,7 +100,7 @@ class BufferPool:
             return memory
 
     def _offered(self, number: int) -> mmap.mmap | None:
-        """Return the block that the client offers, or None if it has not heard yet that it is no more."""
+        """Return the block that the client offers, or None if it was freed and the client has not been told yet."""
         mapping = self._blocks.get(number)
         if mapping is None and number in self._reclaimed:
             return None
@@ -119,15 +119,13 @@ class BufferPool:
         return admits
 
     def mark_lent(self, number: int, num_bytes: int) -> None:
-        """Record how much of what is read from a block a round will hold there, as long as the block is read."""
+        """Record how many bytes of a block a round will hold in place, for as long as the block is read."""
         with self._lock:
             if number in self._readers:
                 self._readers[number].lent_bytes = num_bytes
 
     def take_back(self, number: int) -> NDArray[np.uint8] | None:
-        """Return a copy of a block, which the client can change no more, or None as `read` does.
-
-        The block itself is no more.
+        """Remove a block from the pool and return a private copy of it, or None as `read` does.
 
         Raises:
             ValueError: as for `read`.
@@ -142,13 +140,13 @@ class BufferPool:
         return as_bytes(mapping).copy()
 
     def restore_notices(self, freed: tuple[int, ...], reclaimed: tuple[int, ...]) -> None:
-        """Take back what `freed` and `reclaimed` returned: the client will not hear of it now."""
+        """Undo `freed` and `reclaimed` for a reply that will not be sent."""
         with self._lock:
             self._copied += freed
             self._reclaimed += reclaimed
 
     def end(self) -> None:
-        """Let go of what no round holds: the connection is gone."""
+        """Drop the blocks after the connection has closed. Those that rounds hold live on."""
         with self._lock:
             self._blocks.clear()
             self._awaited.clear()
@@ -169,14 +167,14 @@ class BufferPool:
         return tuple(numbers)
 
     def reclaim(self) -> None:
-        """Give the memory back to the system of which the client does not know yet that it may write to it again."""
+        """Free the blocks that rounds have stopped reading, before the client is told that it may reuse them."""
         with self._lock:
             self._free(self._unread())
 
     def recall(self) -> None:
-        """Give the memory of all blocks back to the system that the client may write to again, in case it ever does.
+        """Free all idle blocks, which the client keeps for future gradients.
 
-        If it writes there just now, it hears that the block is no more when it offers it, and writes to another one.
+        A client that is writing to one gets `Reclaimed` when it offers it, and retries with another block.
         """
         with self._lock:
             self._free(self._blocks.keys() - self._readers.keys() - self._awaited - {*self._copied})
@@ -189,7 +187,7 @@ class BufferPool:
                 self._reclaimed.append(number)
 
     def reclaimed(self) -> tuple[int, ...]:
-        """Return the blocks that are no more, each once."""
+        """Return the blocks that have been freed, each once."""
         if not self._reclaimed:
             return ()
         with self._lock:
@@ -203,11 +201,11 @@ class BufferPool:
 
     @property
     def num_in_use(self) -> int:
-        """The blocks that are read."""
+        """The number of blocks that are being read."""
         return len(self._readers) - len(self._dead)
 
     @property
     def lent_bytes(self) -> int:
-        """What rounds hold in the blocks. May be called from any thread."""
+        """Bytes that rounds hold in the blocks."""
         with self._lock:
             return sum(reader.lent_bytes for reader in self._readers.values() if reader() is not None)

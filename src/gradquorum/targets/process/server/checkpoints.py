@@ -1,6 +1,6 @@
-"""Where a server keeps the states of its rounds: a folder with one file for each round.
+"""A server's checkpoint folder, with one file for each round.
 
-When they are written, and what that promises: see ``docs/processes.md``.
+``docs/processes.md`` says when the files are written and what that guarantees.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from gradquorum.targets.process.protocol.codec import from_json, to_json
 
 _LOCK_NAME = ".gradquorum.lock"
 _MAX_NAME_BYTES = 255
-"""What Linux allows."""
+"""Linux's limit on a file name."""
 
 _logger = logging.getLogger("gradquorum")
 
@@ -35,7 +35,7 @@ class Checkpoints:
         self._directory = os.path.abspath(os.fsdecode(directory))
         self._pid = os.getpid()
         try:
-            import safetensors  # noqa: F401 - better now than when there is something to save
+            import safetensors  # noqa: F401 - fail now rather than at the first save
         except ImportError as error:
             raise GradQuorumError("checkpoint: needs safetensors: pip install safetensors") from error
         try:
@@ -43,7 +43,7 @@ class Checkpoints:
             # Not the directory itself: any user who can read that could lock it.
             self._lock_path = os.path.join(self._directory, _LOCK_NAME)
             self._lock = os.open(self._lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
-        except (OSError, ValueError) as error:  # a NUL in it
+        except (OSError, ValueError) as error:  # ValueError: a NUL in the path
             raise InvalidArgumentError(
                 f"checkpoint: expected a directory that can be made and written to: {error}"
             ) from error
@@ -62,7 +62,7 @@ class Checkpoints:
             raise
 
     def file_of(self, shared_name: str) -> RoundFile | None:
-        """Return where a round of that name is kept; None for one that nobody can name.
+        """Return the file of a round; None for an unnamed round, which is not saved.
 
         Raises:
             InvalidArgumentError: the name is too long for a file.
@@ -94,7 +94,7 @@ class Checkpoints:
                 yield shared_name, RoundFile(os.path.join(self._directory, name), self._check_there)
 
     def refresh(self) -> None:
-        """Keep the lock from looking old: without it nothing could be saved any more."""
+        """Touch the lock file, so that cleaners of temporary folders leave it alone: saves fail without it."""
         with contextlib.suppress(OSError):
             os.utime(self._lock_path)
 
@@ -118,7 +118,7 @@ class RoundFile:
         self._check_folder = check_folder
         self._lock = threading.Lock()
         self._version = -1
-        """That of the round when it was last saved."""
+        """The round's version at the last save."""
         self._is_over = False
         """Whether the round has ended, and another may have the path."""
 
@@ -141,7 +141,7 @@ class RoundFile:
             return from_json(text)
 
     def restore(self, host: RoundHost, own_handle: Handle) -> None:
-        """Put what was saved in the place of a new round. The workers that were live have to join anew.
+        """Load the checkpoint into a new round. Workers that were live must join again.
 
         Raises:
             InvalidArgumentError: it is of another spec, or no checkpoint.
@@ -159,7 +159,7 @@ class RoundFile:
 
     @contextlib.contextmanager
     def _reading(self) -> Iterator[None]:
-        """Say of errors which file they are about, and what to do."""
+        """Add the file's path, and what to do, to the errors of a read."""
         try:
             yield
         except InvalidArgumentError as error:
@@ -188,7 +188,7 @@ class RoundFile:
                 self._version = version
 
     def remove(self) -> None:
-        """Remove the file, for good: the round is over. Waits for who writes it.
+        """Remove the file because the round is over. Waits for a save in progress.
 
         Raises:
             GradQuorumError: it cannot be removed. The round is kept as before.

@@ -1,4 +1,4 @@
-"""The server's side of one connection: one thread that answers one request after the other."""
+"""Server side of one connection: a thread that does the handshake, then handles one request at a time."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from gradquorum.targets.process.server.peer import Peer
 _RETRACT_SECONDS = 0.1
 """How long after its acknowledgement a round can be given back, unless the client goes on before."""
 _RELIED_ON = (Apply, Join, Leave, LastSequence, NumAccepted)
-"""Workers go on from the replies to these: a server that saves before each reply fails them if it cannot."""
+"""Workers rely on the replies to these, so a server that saves each change fails them if it cannot save."""
 
 _logger = logging.getLogger("gradquorum")
 
@@ -58,7 +58,7 @@ class Connection:
                 while (not self._server.sessions.closed or self._peer.take.in_flight) and self._serve_one():
                     pass
         except (BrokenChannel, msgspec.MsgspecError, ValueError):
-            pass  # it is gone, or does not speak our language
+            pass  # the client is gone, or breaks the protocol
         except Exception:
             _logger.exception("a connection was closed because of an error in the server")
         finally:
@@ -97,22 +97,24 @@ class Connection:
         peer = self._peer
         final_at = peer.take.acknowledged_at + _RETRACT_SECONDS
         if peer.take.acknowledged and not peer.channel.readable(max(final_at - monotonic(), 0.0)):
-            peer.take.forget()
+            peer.take.finalize()
         message = FROM_CLIENT.decode(peer.channel.receive(ahead=True))
         peer.busy_since = monotonic()
         kind = peer.request = type(message)
         if kind is Goodbye:
             peer.session.orderly = True
             return False
-        may_raise = _is_query(message) and peer.busy_since < final_at  # a signal handler may ask, then raise
-        # A release goes before whatever the client says next, and that decides.
+        may_raise = (
+            _is_query(message) and peer.busy_since < final_at
+        )  # a signal handler may query, then raise and retract
+        # The next request makes the last take final. A `Release` does not: the client sends it ahead of any request.
         if peer.take.acknowledged and kind not in (Retract, Release) and not may_raise:
-            peer.take.forget()
+            peer.take.finalize()
         peer.opened = None
         reply = self._reply(message)
         peer.request = None
         del message
-        if type(reply) is Failure:  # what failed has died by now, and with it what it read
+        if type(reply) is Failure:  # the failed call's views of its block are gone by now
             reply = msgspec.structs.replace(reply, freed=peer.buffers.freed())
         if type(reply) is tuple:
             self._send(*reply)
@@ -139,16 +141,16 @@ class Connection:
             return to_failure(error)
 
     def _save(self, message: Any, reply: Any) -> None:
-        """Save what the reply is about to say, if it must be.
+        """Save the round before the reply, if the request calls for that.
 
         Raises:
-            UnavailableError: it has happened, and could not be saved.
+            UnavailableError: the request took effect, but could not be saved.
         """
         kind = OPERATIONS[message.name] if isinstance(message, Control) else type(message)
         is_relied_on = self._server.saves_each_change and kind in _RELIED_ON
         if _is_query(message) and not is_relied_on:
             if self._server.saves_each_change:
-                with contextlib.suppress(ClosedError):  # the client has gone; whoever sends the reply finds out
+                with contextlib.suppress(ClosedError):  # the client has gone; sending the reply will fail
                     self._peer.session.get(message.handle)[0].try_to_save()
         elif is_relied_on or isinstance(message, (Control, LoadState)):  # these changes are never undone
             try:

@@ -58,10 +58,10 @@ def _acknowledge(server: ServerContext, peer: Peer, message: m.Acknowledge) -> N
         try:
             peer.send_and_confirm(m.Result(0))
         except BrokenChannel:
-            peer.take.give_back()  # the client's take has not returned, and never will
+            peer.take.roll_back()  # the client's take has not returned, and never will
             raise
     if message.final:
-        peer.take.forget()
+        peer.take.finalize()
 
 
 def _retract(server: ServerContext, peer: Peer, message: m.Retract) -> None:
@@ -138,4 +138,4 @@ HANDLERS: dict[type, Callable[[ServerContext, Peer, Any], Any]] = {
     m.LoadState: _load_state,
     m.GetOverviews: _get_overviews,
 }
-"""A reply, a reply and a descriptor that follows it, or None. A second Hello has no answer: it ends the connection."""
+"""A handler returns a reply, a reply with a descriptor, or None. A second `Hello` has none, and ends the connection."""

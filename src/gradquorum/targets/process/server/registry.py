@@ -1,4 +1,4 @@
-"""The rounds of a server, by name: who has a handle on each, and who keeps which worker alive."""
+"""Registry of a server's rounds by shared name, with their open handles and worker leases."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from gradquorum.targets.process.protocol.reentrancy import is_inside, log_discar
 from gradquorum.targets.process.server.checkpoints import Checkpoints, RoundFile
 
 _FAILURE_SECONDS = 60.0
-"""How often a round is logged that still cannot be saved."""
+"""Interval between log lines about a round that still cannot be saved."""
 _DISCARDED = "%d gradients were discarded: the round %s ended with its last handle, which nobody had closed"
 
 _logger = logging.getLogger("gradquorum")
@@ -37,14 +37,14 @@ _logger = logging.getLogger("gradquorum")
 class HostedRound:
     """A round of the server.
 
-    Guarded by the lock of `RoundRegistry`: ``handles``, ``maker``, ``has_lost_client``, ``closed`` and ``leases``.
+    Guarded by the lock of `RoundRegistry`: ``handles``, ``creator``, ``has_lost_client``, ``closed`` and ``leases``.
     """
 
     def __init__(self, shared_name: str, spec: RoundSpec, file: RoundFile | None = None) -> None:
         self.shared_name = shared_name
         self.spec = spec
         self.file = file
-        """Where it is kept beyond its handles and the server, if it is."""
+        """The checkpoint file, if any. With one, the round outlives its handles and the server."""
         cores = len(os.sched_getaffinity(0))
         reducers = make_reducers(spec, num_threads=max(cores // 2, 1))  # the other cores are the workers'
         self.host = RoundHost(spec, compactor=Compactor(spec, reducers, merges_late=True))
@@ -54,7 +54,7 @@ class HostedRound:
         options = spec.options
         is_sparse = len(spec.members) == 1 and isinstance(self.members[0], SparseSpec)
         self.is_plain = is_sparse and options.on_full != "block"
-        """Whether `RoundHost.apply_plain` may do: nothing waits."""
+        """Whether applies may use the fast path, `RoundHost.apply_plain`, which never blocks."""
         self.needs_worker = options.needs_worker
         self.weight_dtypes = tuple(dtype for dtype in spec.weight_dtypes() if dtype is not None)
         own_handle = self.round.open()
@@ -62,9 +62,9 @@ class HostedRound:
         self.own_handle = own_handle
         """The server's own handle: the round outlives clients that die."""
         self.handles: set[Handle] = set()
-        """Open ones of clients; that of a dead client counts no more."""
-        self.maker: Handle | None = None
-        """That of the client for which the round was made."""
+        """The open handles of live clients."""
+        self.creator: Handle | None = None
+        """The handle whose `open` created the round."""
         self.has_lost_client = False
         """Whether a process has died that had a handle."""
         self.closed = False
@@ -99,10 +99,10 @@ class HostedRound:
         return True
 
     def try_to_save(self) -> bool:
-        """Save the round; False, and a line in the log, if that fails. Of many failures in a row, one a minute."""
+        """Save the round; on failure return False and log the error, at most once a minute."""
         try:
             is_saved = self.save()
-        except ClosedError:  # meanwhile: nothing is left of it
+        except ClosedError:  # closed meanwhile: nothing is left to save
             return False
         except GradQuorumError as error:
             if monotonic() >= (self._log_failure_at or 0.0):
@@ -124,7 +124,7 @@ class RoundRegistry:
         self._rounds: dict[str, HostedRound] = {}
         self._closed = False
         self.dropped: SimpleQueue[tuple[HostedRound, Handle]] = SimpleQueue()
-        """Handles that nobody can use any more. To put one here is one C call."""
+        """Handles that were garbage-collected. `put` is one C call, so finalizers may use it."""
 
     def open(self, shared_name: str, spec: RoundSpec | None, *, create: bool = True) -> tuple[HostedRound, Handle]:
         """Return a new handle on the round of that name, and make the round if it is not there and may be made.
@@ -147,12 +147,12 @@ class RoundRegistry:
             handle = hosted.round.open()
             assert handle is not None
             if is_new:
-                hosted.maker = handle
+                hosted.creator = handle
             hosted.handles.add(handle)
             return hosted, handle
 
     def _new(self, shared_name: str, spec: RoundSpec | None, create: bool) -> HostedRound:
-        """Return a round that is not here yet, from its file if `restore_all` could not read that."""
+        """Create a round, or load it from a checkpoint that `restore_all` could not read."""
         file = None if self._checkpoints is None else self._checkpoints.file_of(shared_name)
         is_kept = file is not None and file.exists
         if spec is None:
@@ -170,7 +170,7 @@ class RoundRegistry:
         return HostedRound(shared_name, spec, file)
 
     def restore_all(self) -> None:
-        """Make the rounds that are kept. A file that cannot be used is logged, and tried again when somebody comes."""
+        """Load all checkpoints. An unusable file is logged, and tried again when a client opens its round."""
         if self._checkpoints is None:
             return
         with self._lock:
@@ -182,7 +182,7 @@ class RoundRegistry:
 
     def close(self, hosted: HostedRound, handle: Handle, *, for_all: bool = False) -> int:
         """Close a handle, and with the last one the round; return how many gradients that discarded."""
-        # A server that ends keeps its rounds, whatever those do whose takes it cancels.
+        # A closing server keeps its checkpoints, even if a taker reacts to its cancelled take with a close.
         file = hosted.file if for_all and not self._closed and handle in hosted.handles else None
         if file is not None:
             file.remove()  # without the lock: a large round may just be written, and the others go on
@@ -210,7 +210,7 @@ class RoundRegistry:
                 self._release(*self.dropped.get_nowait())
 
     def release(self, hosted: HostedRound, handle: Handle) -> None:
-        """Close a handle that was dropped, or whose process has ended: nobody hears what that discards."""
+        """Close a handle that was dropped, or whose process has exited, and log the gradients that this discards."""
         with self._lock:
             self._close_dropped()
             self._release(hosted, handle)
@@ -234,9 +234,9 @@ class RoundRegistry:
             hosted.handles.discard(handle)
 
     def undo_open(self, hosted: HostedRound, handle: Handle) -> None:
-        """Close a handle of which its client never heard. A round that was there before stays."""
+        """Roll back an `open` whose reply never reached the client. A round that existed before stays."""
         with self._lock:
-            if hosted.maker is handle:
+            if hosted.creator is handle:
                 self._close(hosted, handle)
             else:
                 self.lose(hosted, handle)
@@ -260,7 +260,7 @@ class RoundRegistry:
 
     @property
     def versions(self) -> list[int]:
-        """Change whenever what the rounds hold does."""
+        """The version of each round, which changes with its contents."""
         return [hosted.round.version for hosted in self.all()]
 
     @property
@@ -269,7 +269,7 @@ class RoundRegistry:
         return self._lock._is_owned() or any(hosted.round.is_entered for hosted in list(self._rounds.values()))
 
     def close_all(self) -> None:
-        """Close all handles, for good. What the rounds hold stays until `discard_all`."""
+        """Close all handles and refuse new ones. The rounds keep their contents until `discard_all`."""
         with self._lock:
             self._closed = True
             for hosted in self._rounds.values():
@@ -278,20 +278,20 @@ class RoundRegistry:
 
     @property
     def num_in_flight(self) -> int:
-        """The rounds that takes are about to deliver."""
+        """The number of taken rounds that are not delivered yet."""
         return sum(hosted.round.num_in_flight for hosted in self.all())
 
     def discard_all(self) -> tuple[int, GradQuorumError | None]:
         """Save the rounds that are kept, and close all.
 
         Returns:
-            How many gradients of others that discarded, and why a round could not be saved, if that was so.
+            The number of gradients discarded, and the first error of a save, if any.
         """
         count, error = 0, None
         for name, hosted in list(self._rounds.items()):
             try:
                 is_saved = hosted.save()
-            except ClosedError:  # meanwhile: nothing is left of it
+            except ClosedError:  # closed meanwhile: nothing is left to save
                 is_saved = False
             except GradQuorumError as reason:
                 _logger.error("%s", reason)

@@ -1,4 +1,4 @@
-"""What a `gradquorum.Server` does: it hosts rounds by name for the processes of this machine."""
+"""The implementation of `gradquorum.Server`: start, shutdown and background threads."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ from gradquorum.targets.process.server.sessions import SessionTable
 _NO_DESCRIPTOR_SECONDS = 0.1
 _QUIET_SECONDS = 0.001
 _CLOSE_SECONDS = 5.0
-"""How long those who are about to receive a round may take to acknowledge it."""
+"""How long a closing server waits for takes in flight to be acknowledged."""
 _REFRESH_SECONDS = 3600.0
 _SAVE_REST_SECONDS = 1.0
-"""Where each change is saved: how often to save those that no call waits for, such as a delivery or a death."""
+"""With `checkpoint_every=0`: the interval for saving changes that no reply waits for, such as a client's death."""
 
 _services: weakref.WeakSet[Service] = weakref.WeakSet()
 
@@ -69,7 +69,7 @@ class Service:
         self._ended = SignalSafeEvent()
         self._lock = threading.RLock()  # a signal handler may close what its thread is closing
         self._threads: set[int] = set()
-        """The numbers of those of the server. `add` and `discard` need no lock."""
+        """Identifiers of the server's threads. `add` and `discard` need no lock."""
         self._is_being_closed = False
         self._checkpoints = None if checkpoint is None else Checkpoints(checkpoint)
         try:
@@ -109,20 +109,20 @@ class Service:
         return self._address.path
 
     def close(self) -> int:
-        """Close it, as `gradquorum.Server.close` does. What Ctrl-C cuts off the next call finishes, or the exit."""
+        """Implement `gradquorum.Server.close`. If Ctrl-C interrupts it, the next call or the exit finishes it."""
         if self._address.is_foreign:
             return 0
         if self._is_being_closed:  # by another thread, or by this one, which a signal handler has interrupted
             return 0
         try:
-            self._is_being_closed = True  # nothing is called between the look and this
+            self._is_being_closed = True  # no call since the check, so no signal or thread switch either
             return self._close()
         finally:
             self._is_being_closed = False
 
     def _close(self) -> int:
         with self._lock:
-            # Before any conversation ends: who then finds its connection or the socket gone knows that all is well.
+            # First, so that a client that finds its connection gone can tell an orderly close from a crash.
             self.sessions.close()
         try:
             self._drain()
@@ -138,7 +138,7 @@ class Service:
         return count
 
     def _drain(self) -> None:
-        """Let nobody begin anything new, and wait a while for what is on its way."""
+        """Refuse new work, and wait a while for the requests and takes in flight."""
         self._address.remove()
         self.rounds.close_all()
         for peer in self.budget.peers:
@@ -178,7 +178,7 @@ class Service:
             self._threads.discard(number)
 
     def _is_inside(self) -> bool:
-        """Whether this thread is one of the server's or in a call on its rounds, interrupted by whoever asks."""
+        """Return whether the calling thread is one of the server's, or is inside a call on its rounds."""
         return threading.get_ident() in self._threads or self.rounds.is_entered
 
     def _accept(self) -> None:
@@ -206,20 +206,20 @@ class Service:
         peer.channel.close()
 
     def _send_heartbeats(self) -> None:
-        """Tell those who have waited for a while that their reply is still to come."""
+        """Send heartbeats to waiting clients, and now and then touch the server's files."""
         refresh_at = 0.0
         while not self._ended.wait(HEARTBEAT_SECONDS):
             for peer in self.budget.peers:
                 peer.send_heartbeat()
             if monotonic() >= refresh_at:
                 self._address.refresh()
-                checkpoints = self._checkpoints  # who closes lets go of them
+                checkpoints = self._checkpoints  # read once: `close` sets it to None
                 if checkpoints is not None:
                     checkpoints.refresh()
                 refresh_at = monotonic() + _REFRESH_SECONDS
 
     def _save_periodically(self) -> None:
-        """Save the rounds that have changed, again and again."""
+        """Save the rounds that have changed, at each interval."""
         while not self._ended.wait(self._save_every):
             for hosted in self.rounds.all():
                 hosted.try_to_save()
@@ -230,7 +230,7 @@ class Service:
             self._checkpoints = None
 
     def _forget(self) -> None:
-        """Close in a forked child what belongs to the parent."""
+        """In a forked child, close the parent's sockets and files."""
         self.sessions.closed = True
         self._end_checkpoints()
         address: Address | None = getattr(self, "_address", None)  # there is none yet if it was being made

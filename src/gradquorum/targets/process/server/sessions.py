@@ -1,4 +1,4 @@
-"""What the server knows of one client process: its handles, and the workers that are live over it."""
+"""Sessions: the server's record of each client process, with its handles and worker leases."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from gradquorum.targets.process.protocol.messages import Bye
 from gradquorum.targets.process.server.registry import HostedRound, RoundRegistry
 
 _BYE_SECONDS = 0.5
-"""How long a farewell waits for a message that is being sent. Its client may never read that."""
+"""How long `Bye` waits behind another message, which the client may never read."""
 
 
 class Session:
@@ -63,7 +63,7 @@ class Session:
                 self._leases = {lease for lease in self._leases if not lease[0].closed}
 
     def undo_open(self, number: int) -> None:
-        """Close a handle of which the process never heard."""
+        """Roll back an `Open` whose reply never reached the client."""
         with self._lock:
             found = self._handles.pop(number, None)
         if found is not None:
@@ -105,7 +105,7 @@ class Session:
             handles, leases = list(self._handles.values()), list(self._leases)
             self._handles.clear()
             self._leases.clear()
-        for hosted, handle in handles:  # first: what is still being judged over them must not let a worker join again
+        for hosted, handle in handles:  # first, so that an apply in progress cannot make a worker join again
             if self.orderly:
                 self._rounds.release(hosted, handle)
             else:

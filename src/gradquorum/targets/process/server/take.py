@@ -1,4 +1,4 @@
-"""The server's side of a take: it waits for round and client at once, and keeps the round until it has arrived."""
+"""Server side of a take: waits on the round and the socket at once, and keeps the round until it is acknowledged."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from gradquorum.targets.process.protocol.messages import Cancel, Detached, Queue
 from gradquorum.targets.process.server.registry import HostedRound
 
 INLINE_BYTES = 1 << 15
-"""Up to here arrays travel within the message; from here on in shared memory, whose set-up costs more than a copy."""
+"""Results up to this size travel inside the message: setting up shared memory costs more than copying them."""
 _LONG_SECONDS = 1e6
 
 
@@ -35,23 +35,23 @@ class ServerTake:
         self._channel = channel
         self._hosted: HostedRound | None = None
         self._ticket: Ticket | None = None
-        """Until it has ended and cannot be given back any more."""
+        """Kept until the take can no longer be retracted."""
         self._number = 0
         self.acknowledged = False
         self.acknowledged_at = 0.0
         """On the monotonic clock."""
         self._event: int | None = None
-        """Counts the wake-ups of tickets."""
+        """An eventfd that the round signals when it decides the ticket."""
         self._poll = select.poll()
 
     @property
     def in_flight(self) -> bool:
-        """Whether a round may be on its way."""
+        """Whether a take has begun and is not acknowledged yet."""
         return self._ticket is not None and not self.acknowledged
 
     @property
     def retractable_bytes(self) -> int:
-        """What a round that has arrived, and may still be given back, holds in blocks."""
+        """Bytes that an acknowledged round, which may still be retracted, holds in lent blocks."""
         ticket = self._ticket if self.acknowledged else None
         batch = None if ticket is None else ticket.batch
         return 0 if batch is None else sum(each.num_bytes for each in batch.contributions if each.lent)
@@ -65,7 +65,7 @@ class ServerTake:
         """
         if self.in_flight:
             raise BrokenChannel("the last round has not been acknowledged")
-        self.forget()
+        self.finalize()
         if self._event is None:
             try:
                 self._event = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
@@ -86,12 +86,12 @@ class ServerTake:
                 return Withdrawn()
             ticket.raise_error()
             assert ticket.batch is not None
-            hosted.save()  # from here on it may arrive: if the server dies it comes again, this very round
+            hosted.save()  # before the reply: if the server dies, this same round is delivered again
             if message.announce:
                 self._channel.send(encode(Detached()))
             return self._reply(hosted, hosted.host.merge(ticket.batch))
         except BaseException:
-            self.give_back()
+            self.roll_back()
             raise
 
     def _wait(self, hosted: HostedRound, ticket: Ticket, deadline: Deadline) -> bool:
@@ -127,7 +127,7 @@ class ServerTake:
         )
 
     def acknowledge(self) -> None:
-        """Record that the round has arrived. Until `forget` it can still be given back.
+        """Mark the round delivered. It can still be retracted until `finalize`.
 
         Raises:
             BrokenChannel: none was on its way.
@@ -138,8 +138,8 @@ class ServerTake:
         self.acknowledged_at, self.acknowledged = monotonic(), True
         self._hosted.try_to_save()
 
-    def give_back(self) -> None:
-        """Keep the round for the next take: it did not arrive, or was lost by who had received it."""
+    def roll_back(self) -> None:
+        """Roll the take back and keep its round for the next one: it did not arrive, or the client lost it."""
         ticket, self._ticket = self._ticket, None
         was_delivered, self.acknowledged = self.acknowledged, False
         if ticket is None or self._hosted is None:
@@ -150,21 +150,21 @@ class ServerTake:
             self._hosted.try_to_save()
 
     def retract(self, number: int) -> None:
-        """Keep the round of that take for the next one, unless it is too late."""
+        """Roll back the take of that number, unless it is final."""
         if number == self._number:
-            self.give_back()
+            self.roll_back()
 
-    def forget(self) -> None:
-        """Let go of a round that has arrived: it cannot be given back any more."""
+    def finalize(self) -> None:
+        """Make an acknowledged take final, and free its gradients."""
         if self.acknowledged and self._ticket is not None:
             self._ticket.batch = None
             self._ticket = None
             self.acknowledged = False
 
     def end(self) -> None:
-        """The connection is gone."""
-        self.forget()
-        self.give_back()  # after this nobody wakes the ticket any more
+        """Clean up after the connection has closed: an unacknowledged take is rolled back."""
+        self.finalize()
+        self.roll_back()  # after this nobody wakes the ticket any more
         if self._event is not None:
             os.close(self._event)
             self._event = None
