@@ -213,7 +213,7 @@ def test_take_right_after_one_whose_loop_was_closed_gets_its_round(make, kind):
 
 @only_local("for a server see tests/targets/process/test_closing.py")
 def test_take_does_not_wait_for_ever_behind_one_whose_event_loop_was_closed(make, run_thread, monkeypatch):
-    monkeypatch.setattr(background_take, "_LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(background_take, "_POLL_SECONDS", 0.01)
     acc, loop = make.sparse("float32", (2, 1)), asyncio.new_event_loop()
     task = loop.create_task(acc.take_grad_async(5))
     loop.run_until_complete(asyncio.sleep(0))
