@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 import gradquorum as gq
 from gradquorum import Defer, Weighted
+from gradquorum.core.checkpoint import container
 from gradquorum.core.checkpoint.files import read_checkpoint, write_checkpoint
 from tests.support import accept, available_engines, drain, unchanged
 
@@ -40,9 +41,7 @@ def test_save_that_fails_leaves_the_old_file_whole_and_nothing_beside_it(make, t
         raise OSError("injected")
 
     if step == "write":
-        import safetensors.numpy
-
-        monkeypatch.setattr(safetensors.numpy, "save", fail)
+        monkeypatch.setattr(container, "_chunks", fail)
     else:
         monkeypatch.setattr(os, step, fail)
     with pytest.raises(OSError, match="injected"):
@@ -310,14 +309,16 @@ def test_file_with_changed_bytes_is_refused_or_loads_a_round_that_can_be_taken(d
                     drain(restored)
 
 
-def test_missing_safetensors_says_what_to_install(make, tmp_path, monkeypatch):
+def test_files_need_no_safetensors_package(make, tmp_path, monkeypatch):
     import sys
 
     acc = make.sparse()
     monkeypatch.setitem(sys.modules, "safetensors", None)
-    with pytest.raises(gq.GradQuorumError, match="pip install safetensors"):
-        acc.save(tmp_path / "round")
-    assert acc.state_dict()
+    accept(acc, [0], [1.0])
+    acc.save(tmp_path / "round")
+    restored = make.sparse()
+    restored.load(tmp_path / "round")
+    assert restored.num_accumulated() == 1
 
 
 @pytest.mark.parametrize("worker", ["\ud800", 10**5000], ids=["surrogate", "5001 digits"])

@@ -288,13 +288,11 @@ class AbstractAccumulator(ABC, Generic[R]):
     def save(self, path: str | os.PathLike[str]) -> None:
         """Write `state_dict` to a file, replacing an old one atomically, so that a crash leaves one of them whole.
 
-        The format is safetensors, which needs the extra ``checkpoint``. If `path` is a symbolic link, the file replaces
-        it.
+        The format is safetensors, with a checksum. If `path` is a symbolic link, the file replaces it.
 
         Raises:
             InvalidArgumentError: `path` is not a path, or a worker's name cannot be encoded.
             OSError: the file could not be written. An existing file is unchanged.
-            GradQuorumError: safetensors is not installed.
             ClosedError: this handle is closed.
         """
         from gradquorum.core.checkpoint.files import write_checkpoint
@@ -305,10 +303,9 @@ class AbstractAccumulator(ABC, Generic[R]):
         """Do the same as `load_state_dict`, with a file written by `save`.
 
         Raises:
-            InvalidArgumentError: the file is incomplete, not a regular file or not written by `save`; or as for
+            InvalidArgumentError: the file is damaged, not a regular file or not written by `save`; or as for
                 `load_state_dict`. Nothing has changed.
             OSError: the file could not be read.
-            GradQuorumError: safetensors is not installed.
             ClosedError: this handle is closed.
         """
         from gradquorum.core.checkpoint.files import read_checkpoint

@@ -1,104 +1,148 @@
-"""Checkpoint files: the state of a round, written atomically.
+"""Files of arrays, written atomically and verified when read; and the state of a round in such a file.
 
-The format is safetensors, which holds nothing but arrays and text: reading one runs no code. Needs the extra
-``checkpoint``.
+They are safetensors files (see `container.py`), which hold nothing but arrays and text: reading one runs no code.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
+import logging
 import os
 import re
 import secrets
 import stat
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import IO, Any
 
 from numpy.typing import NDArray
 
-from gradquorum.core.errors import GradQuorumError, InvalidArgumentError
+from gradquorum.core.checkpoint.container import CHECKSUM, Content, DamageError, dump, load, make_header
+from gradquorum.core.errors import InvalidArgumentError
 
 HALF_WRITTEN = re.compile(r"\.[0-9a-f]{16}\.gradquorum\.tmp")
 """The name of a file that is being written, however long that of the file it will be."""
 _FORMAT = "gradquorum.round"
+_CANNOT_SYNC = {errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.EBADF, errno.EACCES, errno.EPERM}
+"""From file systems that sync no folders, and for folders that may be written to but not read."""
+
+_logger = logging.getLogger("gradquorum")
 
 
-def write_checkpoint(
-    path: str | os.PathLike[str], state: Mapping[str, NDArray[Any]], *, spec: str | None = None, mode: int = 0o666
-) -> None:
-    """Write a state so that the file is the old one or the new one at any moment, also after a crash.
+def write_arrays(
+    path: str | os.PathLike[str], arrays: Mapping[str, NDArray[Any]], metadata: Mapping[str, str], *, mode: int = 0o666
+) -> str:
+    """Write arrays so that the file is the old one or the new one at any moment, also after a crash.
 
-    It is written beside `path`, synced, and renamed, and the folder is synced.
+    They are streamed, without a copy of the whole, to a file beside `path`, which is synced and renamed.
 
     Args:
         path: of the file; an existing one is replaced, and so is a symbolic link, not what it points to.
-        state: what `state_dict` has returned.
-        spec: what `read_spec` is to return, for who has to make the round anew from the file alone.
+        arrays: by name, of any strides: booleans, integers, float16 to float64, bfloat16 or complex64.
+        metadata: text to keep with them. The key `CHECKSUM` gets the checksum.
         mode: permissions of the file, of which the process's mask may take some away.
 
+    Returns:
+        The checksum of the file.
+
     Raises:
-        InvalidArgumentError: the path is none.
-        GradQuorumError: safetensors is not installed.
+        InvalidArgumentError: the path is none, or a safetensors file cannot hold these. Nothing was written.
         OSError: it could not be written. A file that was there is as it was.
     """
-    numpy_format = _safetensors().numpy
-    metadata = {"format": _FORMAT} if spec is None else {"format": _FORMAT, "spec": spec}
     target = _as_path(path)
-    folder = os.path.dirname(os.path.abspath(target))
+    header = make_header(arrays, metadata)
+    folder = os.path.dirname(target) or os.curdir
     beside = os.path.join(folder, f".{secrets.token_hex(8)}.gradquorum.tmp")
     try:
-        file = os.open(beside, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, mode)
-        with open(file, "wb") as out:
-            out.write(numpy_format.save(dict(state), metadata=metadata))
-            out.flush()
-            os.fsync(out.fileno())
+        with open(beside, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
+            checksum = dump(file, header, arrays)
+            file.flush()
+            os.fsync(file.fileno())
         os.replace(beside, target)
     except BaseException:
         with contextlib.suppress(OSError):
             os.unlink(beside)
         raise
-    sync_folder(folder)
+    try:
+        sync_folder(folder)
+    except OSError as error:  # too late to fail: the old file is gone
+        _logger.warning("%s is saved, but a power cut may undo that: its folder was not synced: %s", target, error)
+    return checksum
+
+
+def read_arrays(path: str | os.PathLike[str]) -> Content:
+    """Return the arrays and the metadata of a file of `write_arrays`. The metadata has its checksum under `CHECKSUM`.
+
+    Raises:
+        InvalidArgumentError: it is damaged, foreign or no regular file. The message names it.
+        OSError: it could not be read.
+    """
+    with reading(path) as (file, num_bytes):
+        content = load(file, num_bytes)
+        if CHECKSUM not in content.metadata:
+            raise DamageError("it has no checksum")
+        return content
+
+
+def write_checkpoint(
+    path: str | os.PathLike[str], state: Mapping[str, NDArray[Any]], *, spec: str | None = None, mode: int = 0o666
+) -> None:
+    """Write the state of a round as `write_arrays` does, with the text that `read_spec` is to return."""
+    write_arrays(path, state, {"format": _FORMAT} if spec is None else {"format": _FORMAT, "spec": spec}, mode=mode)
 
 
 def read_checkpoint(path: str | os.PathLike[str]) -> dict[str, NDArray[Any]]:
-    """Return the state that a file holds.
-
-    Raises:
-        InvalidArgumentError: it is no checkpoint, or not all of one, or no regular file.
-        GradQuorumError: safetensors is not installed.
-        OSError: it could not be read.
-    """
-    with _opened(path) as (file, _):
-        return {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 - it is no mapping
+    """Return the state that a file of any format holds. Raises what `read_arrays` raises."""
+    return _read_round(path).arrays
 
 
 def read_spec(path: str | os.PathLike[str]) -> str | None:
-    """Return the spec that a file was written with, None if with none. Raises what `read_checkpoint` raises."""
-    with _opened(path) as (_, metadata):
-        return metadata.get("spec")
+    """Return the spec that a file was written with, None if with none. Raises what `read_arrays` raises."""
+    return _read_round(path).metadata.get("spec")
+
+
+def _read_round(path: str | os.PathLike[str]) -> Content:
+    with reading(path) as (file, num_bytes):
+        content = load(file, num_bytes)
+        if content.metadata.get("format") != _FORMAT:
+            raise DamageError("it is a safetensors file, but not of a round")
+        if CHECKSUM not in content.metadata and not content.metadata.keys() <= {"format", "spec"}:
+            raise DamageError("it has no checksum")
+        return content
 
 
 @contextlib.contextmanager
-def _opened(path: str | os.PathLike[str]) -> Iterator[tuple[Any, dict[str, str]]]:
-    """Open a checkpoint, with its metadata."""
-    package = _safetensors()
+def reading(path: str | os.PathLike[str]) -> Iterator[tuple[IO[bytes], int]]:
+    """Open a regular file and yield it with its size. Turn a `DamageError` into an error that names the file."""
     where = _as_path(path)
-    _check_file(where)
+    # Without O_NONBLOCK, opening a pipe would wait for a writer.
+    with open(where, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as file:
+        status = os.fstat(file.fileno())
+        if not stat.S_ISREG(status.st_mode):
+            raise InvalidArgumentError(f"{where}: expected a regular file, got {stat.filemode(status.st_mode)}")
+        try:
+            yield file, status.st_size
+        except DamageError as error:
+            raise InvalidArgumentError(
+                f"{where}: expected a checkpoint of gradquorum, got a damaged or foreign file: {error}"
+            ) from error
+
+
+def sync_folder(folder: str | os.PathLike[str]) -> None:
+    """Make the creation, renaming and removal of files in a folder survive a power cut, where the system can.
+
+    Raises:
+        OSError: the folder is missing, or the disk has failed.
+    """
     try:
-        with package.safe_open(where, framework="np") as file:
-            metadata = file.metadata() or {}
-            if metadata.get("format") != _FORMAT:
-                raise InvalidArgumentError(
-                    f"{where}: expected a checkpoint of gradquorum, got a safetensors file with {metadata}"
-                )
-            yield file, metadata
-    except InvalidArgumentError:
-        raise
-    except (package.SafetensorError, AttributeError, KeyError, TypeError, ValueError) as error:  # of its dtypes, too
-        raise InvalidArgumentError(
-            f"{where}: expected a checkpoint of gradquorum, got a damaged or foreign file: {error}"
-        ) from error
+        opened = os.open(folder, os.O_RDONLY)
+        try:
+            os.fsync(opened)
+        finally:
+            os.close(opened)
+    except OSError as error:
+        if error.errno not in _CANNOT_SYNC:
+            raise
 
 
 def _as_path(path: Any) -> str:
@@ -106,36 +150,3 @@ def _as_path(path: Any) -> str:
     if not where or "\0" in where:
         raise InvalidArgumentError(f"path: expected that of a file, got {path!r}")
     return where
-
-
-def _check_file(where: str) -> None:
-    """Refuse what is no file, such as a pipe, which one could wait for without end. Does not wait itself."""
-    opened = os.open(where, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)  # says in the usual way what is in the way
-    try:
-        mode = os.fstat(opened).st_mode
-    finally:
-        os.close(opened)
-    if stat.S_ISDIR(mode):
-        raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), where)
-    if not stat.S_ISREG(mode):
-        raise InvalidArgumentError(f"{where}: expected a regular file, got {stat.filemode(mode)}")
-
-
-def sync_folder(folder: str) -> None:
-    """Make sure that a renamed file is there after a crash."""
-    opened = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(opened)
-    finally:
-        os.close(opened)
-
-
-def _safetensors() -> Any:
-    try:
-        import safetensors
-        import safetensors.numpy
-    except ImportError as error:
-        raise GradQuorumError(
-            "checkpoints in files need safetensors: pip install safetensors; state_dict() needs nothing"
-        ) from error
-    return safetensors
