@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.core.rounds import waiters
+from gradquorum.core.system import clock
 from gradquorum.ray import Pipeline, Target
 from gradquorum.targets.ray.client.session import find_coordinator
 from tests.support import TIMEOUT, Call, assert_rows, look_into, num_blocked, wait_for_waiters, wait_until
@@ -154,7 +154,7 @@ def test_timeouts_do_not_begin_anew_when_an_actor_dies(ray_cluster, name, tmp_pa
     ]
     wait_for_waiters(other, 3)
     wait_until(lambda: num_blocked(acc) == 1)
-    monkeypatch.setattr(waiters, "monotonic", lambda: time.monotonic() + hour)  # in this process only
+    monkeypatch.setattr(clock, "monotonic", lambda: time.monotonic() + hour)  # in this process only
     for one in (acc, other):
         ray_cluster.kill(one._target._client.shards[0], no_restart=False)
     assert [type(call.error()) for call in calls] == [gq.DeadlineExceededError] * len(calls)
