@@ -45,7 +45,7 @@ class SubmittingTarget:
         self._client = client
         self._max_in_flight = max_in_flight
         self._lock = threading.RLock()
-        """That of `_changed`, whose own `__exit__` Ctrl-C could keep from releasing it."""
+        """The lock of `_changed`, entered directly: Ctrl-C in `Condition.__exit__` could leave it held."""
         self._changed = threading.Condition(self._lock)
         self._waiting: deque[_Submitted] = deque()
         self._num_in_flight = 0

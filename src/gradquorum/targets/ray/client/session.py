@@ -290,7 +290,7 @@ class Client:
     def close(self, number: int, *, for_all: bool) -> int:
         """Close a handle; return how many gradients that discarded.
 
-        A coordinator that is being restarted forgets a handle. But it has to hear that the round is to end for all.
+        Only a close for all is retried: a restarted coordinator has forgotten the handle anyway.
         """
         from ray.exceptions import RayError
 
@@ -382,7 +382,7 @@ class Client:
                 except self._ray.exceptions.GetTimeoutError as reason:
                     raise UnavailableError(f"the round {self.shared_name!r} does not come back") from reason
                 else:
-                    if resumed.incarnation == seen:  # a call was lost, or we shall hear why in a moment
+                    if resumed.incarnation == seen:  # a call was lost, or the coordinator has not noticed a death yet
                         time.sleep(_RETRY_SECONDS)
                         return
                     self.reason = resumed.reason

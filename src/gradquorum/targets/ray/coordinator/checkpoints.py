@@ -161,7 +161,7 @@ class CheckpointWriter:
                 return self.version >= wanted or await self._write()
         except GradQuorumError as error:
             if not self._keeper.closed:
-                await asyncio.sleep(_NOTICE_SECONDS)  # if a shard has died, we are about to hear of it
+                await asyncio.sleep(_NOTICE_SECONDS)  # time to notice a dead shard, which closes the keeper
             if not self._keeper.closed:
                 raise UnavailableError(f"{error}. The call took effect in memory only", outcome_known=False) from error
             return False

@@ -37,7 +37,7 @@ class Part(NamedTuple):
     num_rows: int | None
     """None for a dense member."""
     shape: tuple[int, ...]
-    """Of a row; dense: of the array."""
+    """The shape of a row; dense: of the array."""
     buffers: tuple[Any, ...]
     """Sparse: `PackedRows.memory`, or the ids and the values. Dense: the values. Empty arrays are left out."""
 
