@@ -9,7 +9,7 @@ from gradquorum.core.engine.records import ReducerSpec
 from gradquorum.core.engine.reference import ReferenceEngine
 
 native_module = pytest.importorskip("gradquorum.core.engine.native", exc_type=ImportError)
-_native = native_module._native
+_native = pytest.importorskip("gradquorum._native")
 NATIVE = native_module.NativeEngine()
 SPEC = ReducerSpec(np.dtype("f4"), np.dtype("f4"), "MEAN", 2)
 RANGE_ROWS = 2 * 8192

@@ -13,7 +13,7 @@ from gradquorum.core.engine.reference import ReferenceEngine
 from tests.fuzz.hostile import BFLOAT16, MEANS, PAIRS, layout, numbers, real, same_bits
 
 native_module = pytest.importorskip("gradquorum.core.engine.native", exc_type=ImportError)
-_native = native_module._native
+_native = pytest.importorskip("gradquorum._native")
 NATIVE = native_module.NativeEngine()
 REFERENCE = ReferenceEngine()
 

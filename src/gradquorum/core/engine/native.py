@@ -11,7 +11,16 @@ import numpy as np
 from numpy import ndarray
 from numpy.typing import NDArray
 
-import gradquorum._native as _native
+from gradquorum._native import (
+    DenseReducer,
+    SparseReducer,
+    TensorMemory,
+    coo_memory,
+    coo_tensors,
+    end_calls,
+    split,
+    trim_memory,
+)
 from gradquorum.core.dtypes import is_bfloat16, real_dtype
 from gradquorum.core.engine.interface import (
     AbstractDenseReducer,
@@ -23,7 +32,7 @@ from gradquorum.core.engine.interface import (
 from gradquorum.core.engine.partition import PackedRows
 from gradquorum.core.engine.records import DenseParts, ReducerSpec, SparseParts, as_plain
 
-atexit.register(_native.end_calls)
+atexit.register(end_calls)
 
 _INT64 = np.dtype(np.int64)
 
@@ -70,7 +79,7 @@ class _SparseReducer(_NativeReducer, AbstractSparseReducer):
     __slots__ = ("_merge",)
 
     def __init__(self, spec: ReducerSpec) -> None:
-        super().__init__(spec, _native.SparseReducer)
+        super().__init__(spec, SparseReducer)
         self._merge = self._native.merge
 
     def block(
@@ -153,7 +162,7 @@ class _DenseReducer(_NativeReducer, AbstractDenseReducer):
     __slots__ = ()
 
     def __init__(self, spec: ReducerSpec) -> None:
-        super().__init__(spec, _native.DenseReducer)
+        super().__init__(spec, DenseReducer)
 
     def block(
         self, value: NDArray[Any] | None, *, weight: float = 1.0, lend: bool = False, check_finite: bool = False
@@ -185,9 +194,9 @@ class NativeEngine(AbstractEngine):
     """Makes reducers that run in C++, without the GIL, on as many threads as the spec says."""
 
     name = "native"
-    tensor_memory = (_native.TensorMemory,)
-    coo_memory = staticmethod(_native.coo_memory)  # without a method around it: here every call counts
-    coo_tensors = staticmethod(_native.coo_tensors)
+    tensor_memory = (TensorMemory,)
+    coo_memory = staticmethod(coo_memory)  # without a method around it: here every call counts
+    coo_tensors = staticmethod(coo_tensors)
 
     def sparse_reducer(self, spec: ReducerSpec) -> AbstractSparseReducer:
         return _SparseReducer(spec)
@@ -199,7 +208,7 @@ class NativeEngine(AbstractEngine):
         self, indices: NDArray[np.int64], values: NDArray[Any], num_parts: int, bounds: tuple[int, ...] | None
     ) -> list[PackedRows]:
         firsts = None if bounds is None else np.array(bounds, _INT64)
-        return [PackedRows(*part) for part in _native.split(indices, as_plain(values), num_parts, firsts)]
+        return [PackedRows(*part) for part in split(indices, as_plain(values), num_parts, firsts)]
 
     def trim_memory(self, from_bytes: int = 0) -> int:
-        return _native.trim_memory(from_bytes)
+        return trim_memory(from_bytes)
