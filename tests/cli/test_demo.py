@@ -59,6 +59,7 @@ def test_demo_when_comparing_prints_a_table_of_both_quorums(text, capsys):
         assert row, out
         assert float(row[1]) > 0
     assert re.search(r"4 of 4 \W+ \S+ \W+ 0% ", out)  # with everyone required nothing can be late
+    assert out.splitlines()[-2].startswith("The smaller quorum does not wait for the slowest workers")
 
 
 @pytest.mark.slow

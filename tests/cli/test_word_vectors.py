@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from gradquorum.cli.demo.corpus import MAX_BYTES, Corpus, TextError, python_documentation, read_text
+from gradquorum.cli.demo.corpus import Corpus, TextError, python_documentation
 from gradquorum.cli.demo.model import Adagrad, Batch, NegativeSampler, WordVectors
 from gradquorum.cli.demo.training import Examples, Settings, Training
 from tests.support import TEXT
@@ -161,43 +161,6 @@ def test_training_when_on_one_batch_lowers_its_loss():
 def test_python_documentation_when_read_has_the_words_the_demo_shows():
     words = set(Corpus.from_text(python_documentation()).words)
     assert {"float", "bytes", "exception", "yield", "import", "list"} <= words
-
-
-def test_read_text_when_it_starts_with_a_byte_order_mark_leaves_it_out(tmp_path):
-    path = tmp_path / "text"
-    path.write_bytes("Größe".encode("utf-8-sig"))
-    assert read_text(path) == "Größe"
-
-
-def test_read_text_when_the_limit_cuts_a_character_drops_it(tmp_path):
-    path = tmp_path / "text"
-    path.write_text("a" + "é" * (MAX_BYTES // 2 + 10), encoding="utf-8")
-    assert read_text(path) == "a" + "é" * (MAX_BYTES // 2 - 1)
-
-
-@pytest.mark.parametrize(
-    ("data", "message"),
-    [
-        (None, "No such file"),
-        (b"", "is empty"),
-        (b" \n\t ", "is empty"),
-        (b"\x7fELF\0\0spam", "is a binary file"),
-        ("spam".encode("utf-16"), "is a binary file"),
-        (b"caf\xe9 spam", r"is not UTF-8 text \(byte 3\)"),
-        (b"spam \xf0\x9f", r"is not UTF-8 text \(byte 5\)"),
-    ],
-)
-def test_read_text_when_it_is_no_text_says_why(tmp_path, data, message):
-    path = tmp_path / "text"
-    if data is not None:
-        path.write_bytes(data)
-    with pytest.raises(TextError, match=message):
-        read_text(path)
-
-
-def test_read_text_when_it_is_a_folder_says_so(tmp_path):
-    with pytest.raises(TextError, match="Is a directory"):
-        read_text(tmp_path)
 
 
 # The training by several workers

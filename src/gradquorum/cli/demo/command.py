@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import cast
@@ -10,10 +12,13 @@ from typing import cast
 import click
 from click.core import ParameterSource
 
-from gradquorum.cli.demo.corpus import MAX_BYTES, Corpus, TextError, python_documentation, read_text
+from gradquorum.cli.demo.corpus import Corpus, TextError, python_documentation
+from gradquorum.cli.demo.model import WordVectors
 from gradquorum.cli.demo.report import Report
 from gradquorum.cli.demo.study_command import STUDY_STRAGGLER, check_study, make_study
+from gradquorum.cli.demo.text_file import MAX_BYTES, read_text
 from gradquorum.cli.demo.training import Engine, Examples, Progress, Settings, Training
+from gradquorum.cli.demo.vector_file import check_writable, write_vectors
 from gradquorum.cli.launch import Place, count_workers, describe_workers, open_place, worker_options
 from gradquorum.core.engine import available_engines, engine_name
 
@@ -52,7 +57,19 @@ NUM_NEIGHBOURS = 6
     type=click.Path(path_type=Path),
     metavar="FILE",
     show_default="Python's documentation",
-    help=f"UTF-8 text to learn from; at most its first {MAX_BYTES >> 20} MiB are read.",
+    help=f"Plain text to learn from, also as gzip, bzip2 or xz; at most its first {MAX_BYTES >> 20} MiB are read.",
+)
+@click.option(
+    "--encoding",
+    metavar="NAME",
+    show_default="UTF-8",
+    help="Encoding of a --text that has no byte order mark, such as cp1252.",
+)
+@click.option(
+    "--output",
+    type=click.Path(path_type=Path, readable=False),
+    metavar="FILE",
+    help="Write the trained vectors to this file, in word2vec's text format.",
 )
 @click.option(
     "--engine",
@@ -91,6 +108,8 @@ def demo(
     epochs: int | None,
     seed: int,
     text: Path | None,
+    encoding: str | None,
+    output: Path | None,
     engine: Engine | None,
     compare: int,
     study: Path | None,
@@ -110,16 +129,17 @@ def demo(
         )
     if study is None and click.get_current_context().get_parameter_source("seeds") is not ParameterSource.DEFAULT:
         raise click.BadParameter("only a study has several: give --study too, or --seed", param_hint="'--seeds'")
+    if study is not None and output is not None:
+        raise click.BadParameter("a study keeps no vectors: leave it out", param_hint="'--output'")
     num_workers = count_workers(workers, processes, on_ray)
     if required is not None and required > num_workers:
         option = "--workers" if processes is None else "--processes"
         raise click.BadParameter(f"{required} is more than {option} {num_workers}", param_hint="'--required'")
     if engine is not None and engine not in available_engines():
         raise click.BadParameter(f"{engine} is not in this installation", param_hint="'--engine'")
-    try:
-        corpus = Corpus.from_text(python_documentation() if text is None else read_text(text))
-    except TextError as error:
-        raise click.BadParameter(str(error), param_hint="'--text'") from None
+    corpus, source = _load_corpus(text, encoding)
+    if output is not None:
+        _check_output(output, text)
     examples = Examples.from_corpus(corpus, seed)
     settings = Settings(
         workers=num_workers,
@@ -131,7 +151,7 @@ def demo(
     )
     report = Report()
     corpus_summary = (
-        f"{len(corpus.ids):,} words of {_name(text)}, {len(corpus.words):,} different; "
+        f"{len(corpus.ids):,} words of {source}, {len(corpus.words):,} different; "
         f"{len(examples.pairs):,} pairs of neighbours"
     )
     if study is not None:
@@ -142,14 +162,58 @@ def demo(
         return
     report.line(corpus_summary)
     with open_place(processes, on_ray) as place:
-        _train(examples, settings, place, epochs or _default_epochs(corpus), report)
+        vectors = _train(examples, settings, place, epochs or _default_epochs(corpus), report)
+        if output is not None:
+            with _output_errors(output):
+                write_vectors(output, corpus.words, vectors.centered())
+            report.line(f"{len(corpus.words):,} vectors written to {click.format_filename(output)}")
         if compare and num_workers > 1:
             _compare_quorums(examples, settings, place, compare, report)
     report.line(f"gradquorum demo: succeeded in {time.perf_counter() - start:.0f} s")
 
 
-def _train(examples: Examples, settings: Settings, place: Place, epochs: int, report: Report) -> None:
-    """Train, showing progress, and print what the vectors have learned."""
+def _load_corpus(path: Path | None, encoding: str | None) -> tuple[Corpus, str]:
+    """Return the corpus that the options ask for, and a description of its source."""
+    if encoding is not None:
+        if path is None:
+            raise click.BadParameter("it describes a file: give --text too", param_hint="'--encoding'")
+        try:
+            "a".encode(encoding)
+        except (LookupError, ValueError):
+            words = f"expected a text encoding that Python knows, such as cp1252 or shift_jis, got {encoding!r}"
+            raise click.BadParameter(words, param_hint="'--encoding'") from None
+    try:
+        if path is None:
+            return Corpus.from_text(python_documentation()), "the Python documentation"
+        text, name = read_text(path, encoding), click.format_filename(path)
+        return Corpus.from_text(text.content), f"the first {MAX_BYTES >> 20} MiB of {name}" if text.is_cut else name
+    except TextError as error:
+        raise click.BadParameter(str(error), param_hint="'--text'") from None
+
+
+def _check_output(output: Path, text: Path | None) -> None:
+    """Refuse, before any training, a file that cannot or must not be written."""
+    if str(output) == "-":
+        raise click.BadParameter("standard output shows the progress: give a file", param_hint="'--output'")
+    with _output_errors(output):
+        check_writable(output)
+        if text is not None and output.exists() and output.samefile(text):
+            raise click.BadParameter("it would overwrite --text: give another file", param_hint="'--output'")
+
+
+@contextlib.contextmanager
+def _output_errors(output: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        words = (
+            f"cannot write {output}: {error.strerror}; give a file in a folder that exists, is writable and has room"
+        )
+        raise click.BadParameter(words, param_hint="'--output'") from None
+
+
+def _train(examples: Examples, settings: Settings, place: Place, epochs: int, report: Report) -> WordVectors:
+    """Train, showing progress; print what the vectors have learned, and return them."""
     quorum = f"quorum {settings.required}; epochs {epochs}"
     report.line(f"{describe_workers(settings.workers, place)}{_sleeping(settings)}; {quorum}; {settings.engine} engine")
     training = Training(examples, settings, place)
@@ -162,6 +226,7 @@ def _train(examples: Examples, settings: Settings, place: Place, epochs: int, re
         for probe in _probes(words)
     }
     report.nearest(nearest)
+    return training.vectors
 
 
 def _compare_quorums(examples: Examples, settings: Settings, place: Place, seconds: int, report: Report) -> None:
@@ -185,13 +250,6 @@ def _probes(words: list[str]) -> list[str]:
     if set(PROBES) <= set(words):
         return list(PROBES)
     return sorted(words[:200], key=len, reverse=True)[: len(PROBES)]
-
-
-def _name(text: Path | None) -> str:
-    if text is None:
-        return "the Python documentation"
-    name = click.format_filename(text)
-    return f"the first {MAX_BYTES >> 20} MiB of {name}" if text.stat().st_size > MAX_BYTES else name
 
 
 def _sleeping(settings: Settings) -> str:

@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from dataclasses import dataclass
-from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
 
+from gradquorum.cli.demo.words import lacks_spaces, split_words
+
 Ids = npt.NDArray[np.int64]
 
-MAX_BYTES = 4 * 2**20  # about what the demo can learn in a minute; it also bounds /dev/zero
 MIN_COUNT = 10
 MIN_WORDS = 500  # words of the vocabulary in the text; with fewer there is nothing to learn from
 MIN_VOCABULARY = 20
-_WORD = re.compile(r"[^\W\d]\w+")  # `__init__` and `utf_8` are words, `x` and `3` are not
 
 
 class TextError(ValueError):
@@ -44,11 +42,17 @@ class Corpus:
         That is `MIN_COUNT` times or more, in a short text less, but at least twice.
 
         Raises:
-            TextError: too few words, or too few different ones, are left.
+            TextError: too few words, or too few different ones, are left; or the text has no spaces between words.
         """
-        found = _WORD.findall(text.lower())
+        found = split_words(text)
+        counts = Counter(found)
+        if lacks_spaces(counts):
+            raise TextError(
+                "the text has no spaces between its words, as is usual in Chinese, Japanese or Thai; insert them with "
+                "a word segmenter, such as jieba, MeCab or PyThaiNLP"
+            )
         min_count = min(max(len(found) // 5000, 2), MIN_COUNT)
-        frequent = [(word, count) for word, count in Counter(found).most_common() if count >= min_count]
+        frequent = [(word, count) for word, count in counts.most_common() if count >= min_count]
         id_of = {word: i for i, (word, _) in enumerate(frequent)}
         ids = np.array([id_of[word] for word in found if word in id_of], dtype=np.int64)
         if len(ids) < MIN_WORDS or len(frequent) < MIN_VOCABULARY:
@@ -91,26 +95,3 @@ def python_documentation() -> str:
     except ImportError:
         raise TextError("this Python ships without pydoc_data.topics; give a text of your own") from None
     return "\n".join(topics.values())
-
-
-def read_text(path: Path) -> str:
-    """Return the first `MAX_BYTES` of a UTF-8 text file.
-
-    Raises:
-        TextError: the file is missing, unreadable, empty, binary, or in another encoding.
-    """
-    try:
-        with path.open("rb") as file:
-            data = file.read(MAX_BYTES)
-    except OSError as error:
-        raise TextError(f"cannot read {path}: {error.strerror}") from None
-    if not data.strip():
-        raise TextError(f"{path} is empty")
-    if b"\0" in data:
-        raise TextError(f"{path} is a binary file, not a text")
-    try:
-        return data.decode("utf-8-sig")
-    except UnicodeDecodeError as error:
-        if len(data) == MAX_BYTES and error.start > MAX_BYTES - 4:  # a character cut in two by the limit
-            return data[: error.start].decode("utf-8-sig")
-        raise TextError(f"{path} is not UTF-8 text (byte {error.start})") from None

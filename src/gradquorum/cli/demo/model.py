@@ -87,9 +87,14 @@ class WordVectors:
             "output": (batch.targets.ravel(), target_rows.reshape(-1, centers.shape[1])),
         }
 
+    def centered(self) -> Floats:
+        """Return the result of the training: the input vectors minus their mean, which says nothing about a word."""
+        vectors: Floats = self.input - self.input.mean(axis=0)
+        return vectors
+
     def nearest(self, word: int, num: int) -> list[int]:
-        """Return the `num` words whose input vectors have the largest cosine with that of `word`."""
-        vectors = self.input - self.input.mean(axis=0)
+        """Return the `num` words whose centered vectors have the largest cosine with that of `word`."""
+        vectors = self.centered()
         vectors /= np.linalg.norm(vectors, axis=1, keepdims=True) + 1e-12
         order = np.argsort(-(vectors @ vectors[word]), kind="stable")
         return [int(i) for i in order if i != word][:num]

@@ -70,3 +70,7 @@ class Report:
             steps_per_second = progress.steps / progress.seconds
             table.add_row(quorum, f"{steps_per_second:.1f}", f"{progress.stale_share:.0%}", f"{loss:.3f}")
         self.console.print(table)
+        self.line(
+            "The smaller quorum does not wait for the slowest workers, and drops their late gradients as stale: it "
+            "pays off if it reaches a lower loss in the same time."
+        )

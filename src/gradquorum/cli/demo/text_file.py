@@ -1,0 +1,123 @@
+"""Reading a text file: its compression, its encoding, and the formats that are not plain text."""
+
+from __future__ import annotations
+
+import codecs
+import importlib
+import re
+from pathlib import Path
+from typing import NamedTuple
+
+from gradquorum.cli.demo.corpus import TextError
+
+MAX_BYTES = 4 * 2**20  # about what the demo can learn in a minute; it also bounds /dev/zero
+_SAMPLE = 2**16  # bytes or characters from which the kind of a file is judged
+
+_COMPRESSIONS = {"gzip": rb"\x1f\x8b", "bz2": rb"BZh[1-9]1AY&SY", "lzma": rb"\xfd7zXZ\0"}
+"""The first bytes of a compressed file, by the module that reads it."""
+
+_UNPACK = "unpack it, and give a text file from it"
+_EXPORT = "save it as plain text"
+_OTHER_FORMATS = {
+    rb"PK\x03\x04.{26}(\[Content_Types\]|_rels/|word/|docProps/|mimetype)": f"an office document or e-book; {_EXPORT}",
+    rb"PK(\x03\x04|\x05\x06)": f"a zip archive; {_UNPACK}",
+    rb".{257}ustar(\0|  \0)": f"a tar archive; {_UNPACK}",
+    rb"7z\xbc\xaf": f"a 7z archive; {_UNPACK}",
+    rb"Rar!\x1a": f"a RAR archive; {_UNPACK}",
+    rb"\x28\xb5\x2f\xfd": "compressed with zstd; unpack it with unzstd",
+    b"|".join(_COMPRESSIONS.values()): "compressed twice; unpack it once",
+    rb"%PDF-": f"a PDF document; {_EXPORT}, for example with pdftotext",
+    rb"\{\\rtf": f"an RTF document; {_EXPORT}",
+    rb"\xd0\xcf\x11\xe0": f"an office document; {_EXPORT}",
+}
+"""The name of a format and the cure, by its first bytes."""
+
+_UNICODE = ("utf-32-le", "utf-32-be", "utf-16-le", "utf-16-be", "utf-8")  # UTF-32's mark begins like UTF-16's
+_CONTROL = re.compile(r"[\x00-\x07\x0e-\x19\x1c-\x1f]")  # without white space, backspace, Ctrl-Z and escape
+_MAX_CONTROL_SHARE = 0.05  # random bytes have 9 %
+_MIN_SPACE_SHARE = 0.02
+
+
+class Text(NamedTuple):
+    """The content of a text file, and whether the file goes on after it."""
+
+    content: str
+    is_cut: bool
+
+
+def read_text(path: Path, encoding: str | None = None) -> Text:
+    """Return the first `MAX_BYTES` of a text file, after unpacking gzip, bzip2 or xz.
+
+    A byte order mark decides the encoding; without one it is `encoding`, by default UTF-8. A legacy code page is never
+    guessed, because any bytes are valid in most of them.
+
+    Raises:
+        TextError: the file is missing, unreadable, empty, damaged, not plain text, or in another encoding.
+    """
+    data = _read_bytes(path)
+    for start, description in _OTHER_FORMATS.items():
+        if re.match(start, data, re.DOTALL):
+            raise TextError(f"{path} is {description}")
+    encoding = next((name for name in _UNICODE if data.startswith("\ufeff".encode(name))), encoding)
+    if encoding is None:
+        _refuse_wide_or_binary(path, data[:_SAMPLE])
+    is_cut = len(data) > MAX_BYTES
+    data = data[:MAX_BYTES]
+    try:  # the limit may cut a character in two
+        content = codecs.getincrementaldecoder(encoding or "utf-8")().decode(data, final=not is_cut)
+    except UnicodeError as error:
+        raise TextError(f"{path} {_explain_undecodable(data, encoding, error)}") from None
+    content = content.removeprefix("\ufeff")
+    if not content.strip():
+        raise TextError(f"{path} is empty")
+    if _is_binary(content[:_SAMPLE]):
+        raise TextError(f"{path} is a binary file, or not {encoding or 'UTF-8'} text; give a plain text file")
+    return Text(content, is_cut)
+
+
+def _read_bytes(path: Path) -> bytes:
+    """Return up to one byte more than `MAX_BYTES`, unpacked. The file may be a pipe."""
+    try:
+        with path.open("rb") as file:
+            module = next((name for name, start in _COMPRESSIONS.items() if re.match(start, file.peek())), None)
+            if module is None:
+                return file.read(MAX_BYTES + 1)
+            try:
+                with importlib.import_module(module).open(file) as unpacked:
+                    return bytes(unpacked.read(MAX_BYTES + 1))
+            except ModuleNotFoundError:
+                raise TextError(f"{path} is compressed, and this Python has no {module}; unpack it first") from None
+            except MemoryError:
+                raise
+            except Exception as error:  # each module has error classes of its own
+                raise TextError(f"{path} is compressed, but damaged ({error}); get a whole copy") from None
+    except OSError as error:
+        raise TextError(f"cannot read {path}: {error.strerror}") from None
+
+
+def _refuse_wide_or_binary(path: Path, sample: bytes) -> None:
+    """Refuse UTF-16 or UTF-32 without a byte order mark, which its spaces give away, and binary data."""
+    for name in _UNICODE[:-1]:
+        text = sample.decode(name, "replace")
+        if text.count(" ") + text.count("\n") > _MIN_SPACE_SHARE * len(text) and not _is_binary(text):
+            raise TextError(f"{path} seems to be {name.upper()} without a byte order mark; give --encoding {name}")
+    if _is_binary(sample.decode("latin-1")):
+        raise TextError(f"{path} is a binary file; give a plain text file")
+
+
+def _is_binary(sample: str) -> bool:
+    return len(_CONTROL.findall(sample)) > _MAX_CONTROL_SHARE * len(sample)
+
+
+def _explain_undecodable(data: bytes, encoding: str | None, error: UnicodeError) -> str:
+    """Say where decoding failed, and what to do."""
+    where = f"byte {error.start}" if isinstance(error, UnicodeDecodeError) else str(error)
+    if encoding is not None:
+        cure = f"drop the invalid bytes with iconv -c -f {encoding.replace('-le', 'le').replace('-be', 'be')} -t utf-8"
+        return f"is not {encoding} text ({where}); if that is its encoding, {cure}"
+    text = data.decode("utf-8", "replace")
+    num_invalid = text.count("\ufffd")
+    num_valid = sum(not character.isascii() for character in text) - num_invalid
+    if num_valid > num_invalid:
+        return f"is UTF-8 with invalid bytes (the first is {where}); drop them with iconv -c -f utf-8 -t utf-8"
+    return f"is not UTF-8 text ({where}); name its encoding, as in --encoding cp1252 (Western) or cp1251 (Cyrillic)"

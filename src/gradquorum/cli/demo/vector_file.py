@@ -1,0 +1,63 @@
+"""Writing word vectors in word2vec's text format."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import importlib
+import os
+import secrets
+import shutil
+import stat
+from collections.abc import Sequence
+from pathlib import Path
+
+from gradquorum.cli.demo.model import Floats
+
+_COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".xz": "lzma"}  # gensim goes by the suffix
+
+
+def check_writable(path: Path) -> None:
+    """Check that `write_vectors` can write to a path, and leave nothing behind.
+
+    Raises:
+        OSError: it cannot; `strerror` says why.
+    """
+    with contextlib.suppress(FileNotFoundError):
+        if not stat.S_ISREG(path.stat().st_mode):  # a device or a pipe must not be replaced
+            raise OSError(errno.EINVAL, "It is a folder" if path.is_dir() else "It is not a regular file")
+        os.close(os.open(path, os.O_WRONLY))
+    temporary = _temporary_beside(path.resolve())
+    temporary.touch(exist_ok=False)
+    temporary.unlink()
+
+
+def write_vectors(path: Path, words: Sequence[str], vectors: Floats) -> None:
+    """Write a line with the shape of `vectors` `[num_words, dim]`, then a line for each word, in UTF-8.
+
+    The file is replaced atomically, and keeps its permissions; a symbolic link is followed.
+
+    Raises:
+        OSError: it could not be written. A file that was there is as it was.
+    """
+    module = _COMPRESSIONS.get(path.suffix)
+    target = path.resolve()
+    temporary = _temporary_beside(target)
+    try:
+        with temporary.open("xb") as file:
+            with contextlib.suppress(FileNotFoundError):
+                shutil.copymode(target, temporary)
+            with importlib.import_module(module).open(file, "wb") if module else contextlib.nullcontext(file) as out:
+                out.write(f"{len(words)} {vectors.shape[1]}\n".encode())
+                for word, row in zip(words, vectors, strict=True):
+                    numbers = " ".join(f"{number:.9g}" for number in row.tolist())  # nine digits keep every float32
+                    out.write(f"{word} {numbers}\n".encode())
+            file.flush()
+            os.fsync(file.fileno())
+        temporary.replace(target)
+    finally:
+        temporary.unlink(missing_ok=True)
+
+
+def _temporary_beside(path: Path) -> Path:
+    return path.with_name(f".{secrets.token_hex(8)}.gradquorum.tmp")
