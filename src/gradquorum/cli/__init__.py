@@ -9,6 +9,7 @@ import io
 import sys
 from collections.abc import Sequence
 
+from gradquorum.cli.memory import brief_shortages, explain_shortage
 from gradquorum.cli.output import drop_output
 
 __all__ = ["main"]
@@ -23,18 +24,25 @@ def main(arguments: Sequence[str] | None = None) -> int:
         arguments: the words after the program's name; None uses those of this process.
 
     Returns:
-        0 on success, 2 for invalid input, 130 after Ctrl-C, 1 if click or rich is not installed. Each failure prints
-        one line to standard error, but for an output that nobody reads to its end, as in ``| head``: 1, in silence. Any
-        other exception is a bug, and is raised.
+        0 on success, 2 for invalid input, 130 after Ctrl-C, 1 if memory runs out or click or rich is not installed.
+        Each failure prints one line to standard error, but for an output that nobody reads to its end, as in
+        ``| head``: 1, in silence. Any other exception is a bug, and is raised.
     """
     try:
-        return _run(list(sys.argv[1:] if arguments is None else arguments))
+        with brief_shortages():
+            return _run(list(sys.argv[1:] if arguments is None else arguments))
     except KeyboardInterrupt:
         print("gradquorum: interrupted", file=sys.stderr)
         return _INTERRUPTED
     except BrokenPipeError:
         drop_output()
         return 1
+    except Exception as error:
+        line = explain_shortage(error)
+        if line is None:
+            raise
+    print(f"gradquorum: {line}", file=sys.stderr)  # here, where the traceback has let go of its arrays
+    return 1
 
 
 def _run(words: list[str]) -> int:

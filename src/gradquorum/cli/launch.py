@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import importlib.util
+import pickle
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor, Future, ProcessPoolExecutor, ThreadPoolExecutor
-from multiprocessing import get_context
+from multiprocessing import active_children
+from multiprocessing.context import SpawnContext, SpawnProcess
 from threading import Timer
 from typing import Any, Literal
 
@@ -14,6 +16,7 @@ import click
 
 import gradquorum as gq
 from gradquorum.api.base import AbstractAccumulator
+from gradquorum.cli.memory import CURE, brief_shortages, explain_shortage, on_thread_shortage
 from gradquorum.targets.ray.local_cluster import local_cluster
 
 Place = gq.Server | Literal["ray"] | None
@@ -60,7 +63,11 @@ def open_place(processes: int | None, on_ray: bool) -> Iterator[Place]:
             yield "ray"
     elif processes is not None:
         with gq.Server() as server:
-            yield server
+            try:
+                yield server
+            except gq.UnavailableError as error:  # a server that has no thread for a worker hangs up on it
+                line = explain_shortage(error) or f"{error}; perhaps it is out of memory: {CURE}"
+                raise click.ClickException(line) from None
     else:
         yield None
 
@@ -84,20 +91,22 @@ def launch_workers(
     Raises:
         Exception: whatever a worker failed with. All threads and processes have ended by then.
     """
+    failures: list[BaseException] = []
 
     def close() -> None:
         accumulator.close(for_all=True)
 
-    def close_if_failed(future: Future[Any]) -> None:
-        if future.exception():
+    def fail(error: BaseException | None) -> None:
+        if error is not None:
+            failures.append(error)
             close()
 
     timer = Timer(seconds or 0.0, close)
-    with _executor(len(workers), place) as executor:
+    with on_thread_shortage(fail), _executor(len(workers), place) as executor:
         try:
             futures = [executor.submit(worker) for worker in workers]
             for future in futures:
-                future.add_done_callback(close_if_failed)
+                future.add_done_callback(lambda done: fail(done.exception()))
             with contextlib.suppress(gq.CancelledError, gq.ClosedError):
                 accumulator.wait_for_workers(len(workers))
             # The pool's watching thread lists the processes when it is woken, perhaps before the last one has started:
@@ -106,19 +115,66 @@ def launch_workers(
             if seconds is not None:
                 timer.start()
             yield futures
+        except gq.GradQuorumError:
+            if not failures:  # else it follows from the first failure
+                raise
         finally:
             timer.cancel()
             close()
+    if failures:
+        raise failures[0]
     for future in futures:
         future.result()
 
 
-def _executor(number: int, place: Place) -> Executor:
+def _executor(number: int, place: Place) -> contextlib.AbstractContextManager[Executor]:
     if place is None:
         return ThreadPoolExecutor(number)
     if place == "ray":
         return _RayExecutor()
-    return ProcessPoolExecutor(number, get_context("spawn"))
+    return _process_pool(number)
+
+
+@contextlib.contextmanager
+def _process_pool(number: int) -> Iterator[Executor]:
+    """Open a pool that leaves no process behind, even if its own threads could not start or have died."""
+    try:
+        with _ProcessPool(number, _WorkerContext()) as pool:
+            yield pool
+    finally:
+        for child in active_children():
+            if isinstance(child, _WorkerProcess):
+                child.kill()
+                child.join()
+
+
+class _ProcessPool(ProcessPoolExecutor):
+    """Unpickles a call inside its task, so that a failure to attach to the round or a table reaches the future."""
+
+    def submit(self, call: Callable[..., Any], /, *arguments: Any, **options: Any) -> Future[Any]:
+        """Start a task and return a future of its result."""
+        return super().submit(_call_pickled, pickle.dumps((call, arguments, options)))
+
+
+def _call_pickled(pickled: bytes) -> Any:
+    return _call(*pickle.loads(pickled))
+
+
+class _WorkerProcess(SpawnProcess):
+    """A process of the pool. If it has no memory to receive its task, it ends quietly and the chief reports it."""
+
+    def run(self) -> None:
+        try:
+            with brief_shortages():
+                super().run()
+        except Exception as error:
+            if explain_shortage(error) is None:
+                raise
+            raise SystemExit(1) from None
+
+
+class _WorkerContext(SpawnContext):
+    Process = _WorkerProcess
 
 
 class _RayExecutor(Executor):
@@ -133,5 +189,5 @@ class _RayExecutor(Executor):
 
 
 def _call(call: Callable[..., Any], arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
-    """Run a call inside a Ray task."""
+    """Run a call inside a task."""
     return call(*arguments, **options)

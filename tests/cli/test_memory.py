@@ -1,0 +1,112 @@
+"""A command that runs out of memory says so in one line."""
+
+import errno
+import logging
+import multiprocessing
+import multiprocessing.queues
+import signal
+import threading
+
+import pytest
+
+import gradquorum as gq
+from gradquorum.cli import bench, main
+from gradquorum.cli.app import gradquorum
+from gradquorum.cli.demo.model import WordVectors
+from tests.support import TEXT
+
+BENCH = ["bench", "--ids", "8", "--dim", "2", "--seconds", "60"]
+NO_THREAD = RuntimeError("can't start new thread")
+
+
+def raising(error):
+    def fail(*_, **__):
+        raise error
+
+    return fail
+
+
+def assert_one_line(capfd, status, words="gradquorum: out of memory"):
+    err = capfd.readouterr().err
+    assert (status, err.count("\n")) == (1, 1), err
+    assert words in err
+    assert "fewer workers" in err
+    assert multiprocessing.active_children() == []
+
+
+@pytest.mark.parametrize(
+    ("command", "error"),
+    [
+        (["demo"], MemoryError()),
+        (["bench"], gq.ResourceExhaustedError("no memory to keep the gradient")),
+        (["serve", "--address", "unused"], NO_THREAD),
+        (["top", "--address", "unused"], OSError(errno.ENOMEM, "Cannot allocate memory")),
+        (["doctor"], ImportError("_x.so: failed to map segment from shared object")),
+    ],
+)
+def test_command_without_memory_says_so_in_one_line(command, error, monkeypatch, capfd):
+    monkeypatch.setattr(gradquorum.commands[command[0]], "callback", raising(error))
+    assert_one_line(capfd, main(command))
+
+
+def test_other_errors_keep_their_traceback(monkeypatch):
+    monkeypatch.setattr(gradquorum.commands["doctor"], "callback", raising(RuntimeError("a bug")))
+    with pytest.raises(RuntimeError, match="a bug"):
+        main(["doctor"])
+
+
+def test_worker_thread_without_memory_ends_the_demo_in_one_line(tmp_path, monkeypatch, capfd):
+    (tmp_path / "text").write_text(TEXT)
+    monkeypatch.setattr(WordVectors, "gradients", raising(MemoryError()))
+    assert_one_line(capfd, main(["demo", "--text", str(tmp_path / "text")]))
+
+
+def test_background_thread_and_log_record_without_memory_get_one_line_each(monkeypatch, capfd, caplog):
+    def command():
+        thread = threading.Thread(target=raising(MemoryError()))
+        thread.start()
+        thread.join()
+        logging.getLogger("gradquorum").error("request %d failed", 7, exc_info=MemoryError())
+
+    monkeypatch.setattr(gradquorum.commands["doctor"], "callback", command)
+    assert main(["doctor"]) == 0
+    assert capfd.readouterr().err.startswith("gradquorum: out of memory; ")
+    assert "request 7 failed: out of memory" in caplog.text
+    assert caplog.text.count("\n") == 1
+
+
+class TooLargeToReceive:
+    def __reduce__(self):
+        return bytearray, (2**62,)
+
+
+class Killed:
+    def __reduce__(self):
+        return signal.raise_signal, (signal.SIGKILL,)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("worker", "words"), [(TooLargeToReceive, "gradquorum: out of memory"), (Killed, "a worker process died")]
+)
+def test_worker_process_without_memory_ends_the_command_in_one_line(worker, words, monkeypatch, capfd):
+    monkeypatch.setattr(bench, "_Sender", lambda *_: worker())
+    assert_one_line(capfd, main([*BENCH, "--processes", "1"]), words)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(30)
+def test_pool_whose_own_thread_cannot_start_ends_the_command_in_one_line(monkeypatch, capfd):
+    monkeypatch.setattr(multiprocessing.queues.Queue, "_start_thread", raising(NO_THREAD))
+    assert_one_line(capfd, main([*BENCH, "--processes", "1"]))
+
+
+@pytest.mark.slow
+def test_server_without_a_thread_for_a_worker_ends_the_command_in_one_line(monkeypatch, capfd):
+    start = threading.Thread.start
+
+    def start_unless_connection(thread):
+        (raising(NO_THREAD) if thread.name == "gradquorum-connection" else start)(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", start_unless_connection)
+    assert_one_line(capfd, main([*BENCH, "--processes", "1"]), "out of memory")
