@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import math
 import operator
-import threading
 from collections.abc import Callable
 from functools import partialmethod
 from typing import Any, Literal, NamedTuple, NoReturn, Self, overload
@@ -19,6 +18,7 @@ from gradquorum.core.errors import InvalidArgumentError, ResourceExhaustedError
 from gradquorum.core.inputs.arguments import check_flag
 from gradquorum.core.inputs.arrays import as_dims, as_integer
 from gradquorum.core.inputs.specs import MAX_BYTES, MAX_DIMS
+from gradquorum.core.system.locks import new_lock
 from gradquorum.core.system.memfd import MemoryFile, MemoryHandle
 
 _FREE_READS = 3
@@ -338,5 +338,5 @@ def _fence() -> None:
     what is before the first has ended where the second begins. (x86-64 needs none of it here.)
     """
     for _ in range(2):
-        with threading.Lock():  # its own: a fork or a signal handler may come in between
+        with new_lock():  # its own: a fork or a signal handler may come in between
             pass

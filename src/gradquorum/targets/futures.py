@@ -5,13 +5,13 @@ from __future__ import annotations
 import concurrent.futures
 import contextlib
 import logging
-import threading
 import time
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from gradquorum.core.rounds.round import Round
 from gradquorum.core.system.clock import monotonic
+from gradquorum.core.system.locks import Condition
 
 if TYPE_CHECKING:
     import asyncio
@@ -59,6 +59,10 @@ class LongWait:
 class SteadyFuture(concurrent.futures.Future[T]):
     """A future that is resolved by a library thread, which must survive whatever a user's callback raises."""
 
+    def __init__(self) -> None:
+        super().__init__()
+        self._condition: Any = Condition()  # Ctrl-C can leave that of the base class held, and that thread would hang
+
     def set_result(self, result: T) -> None:
         with _logging_errors():
             super().set_result(result)
@@ -88,11 +92,6 @@ class TakeFuture(SteadyFuture[T]):
         """Whether the caller of `submit_take` has this future; None until that is decided. `submit_take` assigns True
         right before it returns, and False if an exception, such as Ctrl-C, ends it instead."""
 
-        self._notify_lock = threading.RLock()
-        """Several threads may cancel at once, and Ctrl-C may interrupt the one that notifies the waiters."""
-        self._has_notified = False
-        """Guarded by _notify_lock."""
-
     def cancel(self) -> bool:
         if not self.done() and self.withdraw():
             self.end()
@@ -101,10 +100,10 @@ class TakeFuture(SteadyFuture[T]):
     def end(self) -> None:
         """Mark the future cancelled once its take has left the queue. Idempotent."""
         if super().cancel():
-            with self._notify_lock:
-                if not self._has_notified:
+            with self._condition:  # several threads may cancel at once, and Ctrl-C may have interrupted another
+                self._condition.notify_all()
+                if self._state == "CANCELLED":
                     self.set_running_or_notify_cancel()
-                    self._has_notified = True
 
     def wait_until_handed_out(self) -> bool:
         """Wait until it is decided whether the caller has this future. Only if so may its round count as delivered."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import concurrent.futures
 import functools
 import os
-import threading
 import weakref
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
@@ -22,6 +21,7 @@ from gradquorum.core.rounds.round import Round
 from gradquorum.core.rounds.waiters import Handle, Ticket
 from gradquorum.core.system.background import background
 from gradquorum.core.system.clock import Deadline
+from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.background_take import BackgroundTake, Withdrawn
 from gradquorum.targets.futures import LongWait, TakeFuture, log_waiting, outcome_of, reclaim_abandoned, try_to_resolve
@@ -31,13 +31,13 @@ T = TypeVar("T")
 
 _hosts: weakref.WeakValueDictionary[str, RoundHost] = weakref.WeakValueDictionary()
 """The rounds that have a shared name. Guarded by _hosts_lock."""
-_hosts_lock = threading.RLock()
+_hosts_lock = new_rlock()
 _num_forks = 0
 
 
 def _after_fork() -> None:
     global _hosts, _hosts_lock, _num_forks
-    _hosts, _hosts_lock = weakref.WeakValueDictionary(), threading.RLock()
+    _hosts, _hosts_lock = weakref.WeakValueDictionary(), new_rlock()
     _num_forks += 1
 
 

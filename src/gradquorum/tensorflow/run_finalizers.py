@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 import os
-import threading
 import weakref
 from collections.abc import Callable
 from queue import SimpleQueue
@@ -19,6 +18,7 @@ import numpy as np
 import tensorflow as tf
 from numpy.typing import NDArray
 
+from gradquorum.core.system.locks import new_lock
 from gradquorum.core.system.threads import Daemon
 
 _ALIGNMENT = 64
@@ -58,7 +58,7 @@ class _FinalizerThread:
         self._gone: SimpleQueue[_Finalizer] = SimpleQueue()
         self._finalizers: dict[int, _Finalizer] = {}
         """Pending finalizers by id, kept alive: a weak reference that is collected never fires."""
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._is_running = False
         """Guarded by _lock. Set by the thread: a start that fails or is interrupted leaves nothing behind."""
 

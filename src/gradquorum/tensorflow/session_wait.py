@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import functools
 import itertools
-import threading
 from typing import Any
 
 import numpy as np
 import tensorflow as tf
 
 from gradquorum.core.errors import CancelledError
+from gradquorum.core.system.locks import Condition
 from gradquorum.tensorflow.delivery import cancel_if, check_running, deliver
 from gradquorum.tensorflow.operations import AbstractWait, as_list
 from gradquorum.tensorflow.pending_takes import PendingTakes
@@ -19,7 +19,7 @@ POLL_SECONDS = 0.1
 """Longest time for which one poll blocks a thread of the session, and delays its closing."""
 
 _numbers = itertools.count()
-_changed = threading.Condition()
+_changed = Condition()
 _ended: set[int] = set()
 """The takes, of all accumulators, that have a result to fetch. Guarded by ``_changed``."""
 

@@ -8,7 +8,6 @@ tickets of exactly those gradients that are in the round. Their values are store
 from __future__ import annotations
 
 import itertools
-import threading
 import weakref
 from collections import defaultdict
 from collections.abc import Callable
@@ -21,6 +20,7 @@ from gradquorum.core.engine import get_engine
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.specs import Options, RoundSpec, SparseSpec
 from gradquorum.core.inputs.validation import check_row_shape, check_sparse
+from gradquorum.core.system.locks import new_lock
 from gradquorum.tensorflow.gates import Gate, HeldGradient, Round
 from gradquorum.tensorflow.run_finalizers import run_token, wait_for_finalizers
 from gradquorum.tensorflow.sessions import AbstractSessionObserver, observe_sessions
@@ -30,7 +30,7 @@ _take_numbers = itertools.count()
 _stores: weakref.WeakKeyDictionary[Any, weakref.WeakValueDictionary[tuple[str, str], TicketStore]]
 _stores = weakref.WeakKeyDictionary()
 """The stores with a shared name, by graph, container and name."""
-_stores_lock = threading.Lock()
+_stores_lock = new_lock()
 
 
 class Offered(NamedTuple):
@@ -65,7 +65,7 @@ class TicketStore(AbstractSessionObserver):
         round_spec = RoundSpec("SparseConditionalAccumulator", {"": spec}, Options())
         self.spec = spec
         self._reducer = get_engine().sparse_reducer(round_spec.reducer_specs()[0])
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._gates: defaultdict[int, Gate] = defaultdict(Gate)
         observe_sessions(self)
 
@@ -170,7 +170,7 @@ class TicketStore(AbstractSessionObserver):
             if round_ is None:
                 held = [state.held.pop(int(ticket), None) for ticket in tickets]
                 state.end_wait(number, is_served=True)
-                present = [each for each in held if each is not None]
+                present = list(each for each in held if each is not None)
                 if len(present) < len(held):
                     raise RuntimeError(
                         f"take_grad: {len(held) - len(present)} of {len(held)} gradients of the round are not here; "
@@ -219,7 +219,7 @@ class TicketStore(AbstractSessionObserver):
     def _row_shape_of_round(self, gate: int) -> tuple[int, ...] | None:
         """Return the row shape of the open round, as far as it is known without asking the gate."""
         with self._lock:
-            shapes = [held.row_shape for held in self._gates[gate].held.values() if held.seems_counted]
+            shapes = list(held.row_shape for held in self._gates[gate].held.values() if held.seems_counted)
         return next((shape for shape in reversed(shapes) if shape is not None), None)
 
     def _row_shape_of_empty(self, expected: tuple[int, ...] | None) -> tuple[int, ...]:

@@ -6,8 +6,9 @@ import re
 from typing import Any, NamedTuple, TypeVar
 
 from gradquorum.api.base import AbstractAccumulator
-from gradquorum.api.internal import spec_of, take_with_step
+from gradquorum.api.internal import spec_of, take_with_step, target_of
 from gradquorum.core.errors import DeadlineExceededError, InvalidArgumentError, UnavailableError
+from gradquorum.core.host.control import MostGradients
 from gradquorum.core.inputs.arrays import as_integer
 
 R = TypeVar("R")
@@ -73,10 +74,10 @@ class Requirement(NamedTuple):
 
 
 def _at_most(error: UnavailableError, group: AbstractAccumulator[Any]) -> int:
-    """Return an upper bound on the round's size: the live workers plus the gradients already here."""
+    """Return the largest quorum that the live workers and the gradients already here can reach."""
     if error.live is None:  # the server is gone
         raise error
-    return error.live + group.num_accumulated()
+    return target_of(group).control(MostGradients())
 
 
 def check_requirement(num_required: Any, num_workers: int, max_per_worker: int) -> Requirement:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Self
@@ -21,6 +20,7 @@ from gradquorum.core.host.control import NumAccepted
 from gradquorum.core.inputs.arguments import check_count, check_timeout
 from gradquorum.core.inputs.arrays import as_integer
 from gradquorum.core.system.clock import Deadline, monotonic
+from gradquorum.core.system.locks import new_lock, try_acquire
 from gradquorum.targets.futures import LongWait
 from gradquorum.training.requirement import check_membership, check_requirement
 from gradquorum.training.updates import AbstractUpdate, make_update
@@ -133,7 +133,7 @@ class SyncReplicas:
         check_membership(group, self._num_workers, self._max_per_worker)
         self._group: AbstractAccumulator[Any] = group
         self._update: AbstractUpdate | None = None if update is None else make_update(group, update, params)
-        self._running = threading.Lock()
+        self._running = new_lock()
         self._failures: list[tuple[int, Exception]] = []
         """Failures of workers in this process, oldest first. Appended to by any thread."""
         self._heard: list[int] = []
@@ -219,45 +219,44 @@ class SyncReplicas:
         timeout = check_timeout(timeout)
         if self.closed:
             raise ClosedError("the training has been closed; make a new group and a new SyncReplicas")
-        with self._one_at_a_time():
-            made = 0
-            self._forget_outdated()
-            self._publish_current()
-            try:
-                while rounds is None or made < rounds:
-                    if self._taken is None:
-                        if rounds is not None:
-                            with _until_closed():
-                                self._check_backups()
-                        try:
-                            self._wait(timeout)
-                        except UnavailableError as error:
-                            if rounds is not None or error.live is None:  # the latter: the server is gone
-                                raise
-                            _logger.info("run: ended after %d rounds: %s", made, error)
-                            break
-                    assert self._taken is not None
-                    gradient, step = self._taken
-                    self._taken = None  # a round is never given to `update` twice
-                    self._update(gradient, step)
-                    made += 1
-                    del gradient  # so that the next round can reuse its memory
-                    with _until_closed():
-                        self._heard, self._heard_step = self._last_sequences(), step + 1
-                        self._group.publish(step + 1)
-            except _Closed:
-                pass
-            self._raise_failure()
-            return made
-
-    @contextmanager
-    def _one_at_a_time(self) -> Iterator[None]:
-        if not self._running.acquire(blocking=False):
+        [acquired] = try_acquire(self._running)
+        if not acquired:
             raise InvalidArgumentError("run: expected one at a time, and another one is at work")
         try:
-            yield
+            return self._run(self._update, rounds, timeout)
         finally:
             self._running.release()
+
+    def _run(self, update: AbstractUpdate, rounds: int | None, timeout: float | None) -> int:
+        made = 0
+        self._forget_outdated()
+        self._publish_current()
+        try:
+            while rounds is None or made < rounds:
+                if self._taken is None:
+                    if rounds is not None:
+                        with _until_closed():
+                            self._check_backups()
+                    try:
+                        self._wait(timeout)
+                    except UnavailableError as error:
+                        if rounds is not None or error.live is None:  # the latter: the server is gone
+                            raise
+                        _logger.info("run: ended after %d rounds: %s", made, error)
+                        break
+                assert self._taken is not None
+                gradient, step = self._taken
+                self._taken = None  # a round is never given to `update` twice
+                update(gradient, step)
+                made += 1
+                del gradient  # so that the next round can reuse its memory
+                with _until_closed():
+                    self._heard, self._heard_step = self._last_sequences(), step + 1
+                    self._group.publish(step + 1)
+        except _Closed:
+            pass
+        self._raise_failure()
+        return made
 
     def _forget_outdated(self) -> None:
         """Drop the round kept by an interrupted `run` if the step was set since: it belongs to other parameters."""
@@ -365,7 +364,8 @@ class SyncReplicas:
             among them: the log says that it was dropped.
         """
         discarded = self._group.close(for_all=self._update is not None)
-        if self._running.acquire(blocking=False):  # else `run` goes on with it
+        [acquired] = try_acquire(self._running)
+        if acquired:  # else `run` goes on with it
             try:
                 if self._taken is not None:
                     _logger.warning("close: dropped a round of step %d that no run has applied", self._taken[1])

@@ -74,6 +74,14 @@ class NumWorkers(Operation[int], frozen=True):
         return round_.num_workers
 
 
+class MostGradients(Operation[int], frozen=True):
+    """The largest quorum that a new take can still get from the live workers; `MAX_STEP` if there is no bound."""
+
+    def run(self, round_: Round, handle: Handle) -> int:
+        most = round_.most_gradients()
+        return MAX_STEP if most is None else min(most, MAX_STEP)
+
+
 class LastSequence(Operation[int], frozen=True):
     """The highest sequence number of a worker that has been judged, or -1."""
 

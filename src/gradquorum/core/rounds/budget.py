@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections import deque
 
 from gradquorum.core.errors import DeadlineExceededError, ResourceExhaustedError
-from gradquorum.core.rounds.waiters import Handle, RLock, Waiter, cancel_closed, join_line, wait_in_line, wake_all
+from gradquorum.core.rounds.waiters import Handle, Waiter, cancel_closed, join_line, wait_in_line, wake_all
 from gradquorum.core.system.clock import Deadline
+from gradquorum.core.system.locks import AnyLock
 
 
 class Budget:
@@ -15,7 +16,7 @@ class Budget:
     Guarded by ``_lock``: ``_line``. How much is held the round knows.
     """
 
-    def __init__(self, lock: RLock, max_bytes: int | None, *, block: bool) -> None:
+    def __init__(self, lock: AnyLock, max_bytes: int | None, *, block: bool) -> None:
         self._lock = lock
         self._max_bytes = max_bytes
         self._block = block

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.records import Contribution, RowShapes, conflict, merged_row_shapes
 
 
@@ -17,16 +16,18 @@ class Log:
         num_bytes: memory that they keep alive.
         row_shapes: the row shapes, on which they agree.
         by_worker: how many gradients each named worker has here.
+        num_from_left: how many are of workers that have left; None until `Membership`, which keeps it, first needs it.
     """
 
-    __slots__ = ("by_worker", "contributions", "num_bytes", "num_gradients", "row_shapes")
+    __slots__ = ("by_worker", "contributions", "num_bytes", "num_from_left", "num_gradients", "row_shapes")
 
     def __init__(self, no_row_shapes: RowShapes) -> None:
         self.contributions: list[Contribution] = []
         self.num_gradients = 0
         self.num_bytes = 0
         self.row_shapes = no_row_shapes
-        self.by_worker: dict[Worker, int] = {}
+        self.by_worker: dict[int | str, int] = {}
+        self.num_from_left: int | None = None
 
     @classmethod
     def of(cls, gradients: Iterable[Contribution], no_row_shapes: RowShapes) -> Log:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections import deque
 
 from gradquorum.core.errors import CancelledError, ClosedError, DeadlineExceededError
-from gradquorum.core.rounds.waiters import Handle, RLock, Waiter, cancel_closed, join_line, wait_in_line, wake_all
+from gradquorum.core.rounds.waiters import Handle, Waiter, cancel_closed, join_line, wait_in_line, wake_all
 from gradquorum.core.system.clock import Deadline
+from gradquorum.core.system.locks import AnyLock
 
 _CANCELLED = "wait_published was cancelled"
 
@@ -17,7 +18,7 @@ class Publication:
     Guarded by ``_lock``: ``step`` (may be read without) and ``_line``.
     """
 
-    def __init__(self, lock: RLock) -> None:
+    def __init__(self, lock: AnyLock) -> None:
         self._lock = lock
         self.step = 0
         self._line: deque[Waiter] = deque()

@@ -14,6 +14,8 @@ last.
   an abandoned ticket. `_recover`, with which calls begin, does both.
 * If the handler or finalizer calls the same round, the lock lets it in, as it is the same thread. Each commit changes
   ``_version``, and whoever was preparing another commit then starts again.
+
+Loops in a ``with self._lock`` follow the rules of `gradquorum.core.system.locks`.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ from gradquorum.core.rounds.arrivals import Arrivals
 from gradquorum.core.rounds.budget import Budget
 from gradquorum.core.rounds.dedup import NO_MARKS, Marks
 from gradquorum.core.rounds.log import Log
-from gradquorum.core.rounds.membership import Membership, Worker, sort_workers
+from gradquorum.core.rounds.membership import Membership, Worker
 from gradquorum.core.rounds.publication import Publication
 from gradquorum.core.rounds.records import (
     CONTRIBUTION_BYTES,
@@ -45,8 +47,9 @@ from gradquorum.core.rounds.records import (
     check_row_shapes,
     merged_row_shapes,
 )
-from gradquorum.core.rounds.waiters import Handle, RLock, Ticket, cancel_closed, check_may_wait, leave_line
+from gradquorum.core.rounds.waiters import Handle, Ticket, cancel_closed, check_may_wait, leave_line
 from gradquorum.core.system.clock import Deadline
+from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 
 MAX_STEP = 2**63 - 1
@@ -73,7 +76,7 @@ class Round:
         staleness: AbstractStaleness = STRICT,
         raise_nonfinite: bool = False,
     ) -> None:
-        self._lock: RLock = threading.RLock()
+        self._lock = new_rlock()
         self._version = 0
         """Counts the commits."""
         self._no_row_shapes: RowShapes = (None,) * num_members
@@ -145,15 +148,14 @@ class Round:
             self._recover()
             # If Ctrl-C interrupts a close, the next one finishes it: all of this may be done twice.
             if for_all and not handle.closed:
-                for closing in list(self._handles):
-                    if closing is not handle:
-                        closing.closed = True
+                self._mark_others_closed(handle)
             handle.closed = True
             self._version += 1
             cancel_closed(self._queue, "TakeGrad operation was cancelled")
             self.publication.cancel_closed()
             self.budget.cancel_closed()
-            if not all(other.closed for other in self._handles):
+            self._handles.discard(handle)
+            if self._has_open_handle():
                 self._serve()
                 return 0
             self._closed = True
@@ -166,11 +168,17 @@ class Round:
     def close_others(self, handle: Handle) -> None:
         """Close all other handles and end their waits."""
         with self._lock:
-            others = [other for other in self._handles if other is not handle]
-            for other in others:  # all, before the first close serves the takes of those that are still open
-                other.closed = True
-            for other in others:
-                self.close(other)
+            self._mark_others_closed(handle)
+            self.close(Handle())  # any close ends the waits of all closed handles
+
+    def _mark_others_closed(self, handle: Handle) -> None:
+        others = [other for other in self._handles if other is not handle]
+        for other in others:
+            other.closed = True
+        self._handles.difference_update(others)
+
+    def _has_open_handle(self) -> bool:
+        return any(not handle.closed for handle in self._handles)
 
     # Applies
 
@@ -195,7 +203,7 @@ class Round:
                     marks = self._marks.get(worker, NO_MARKS)
                     first = marks.status_of(sequence)
                     if first is not None:
-                        self._membership.join(worker)
+                        self._membership.join(worker, self._open, self._deferred)
                         count = log.num_gradients
                         receipt = ApplyReceipt(ApplyStatus.DUPLICATE, step, self.lag_of(local_step), count, first)
                         self._serve()  # now that all have joined, it may be certain that a take cannot be satisfied
@@ -229,10 +237,11 @@ class Round:
                 if sequence is not None:
                     marks = marks.judged(sequence, status)
                 if worker is not None:
-                    self._membership.join(worker)
+                    self._membership.join(worker, self._open, self._deferred)
                 added = (contribution,)
-                if version == self._version:
-                    break
+                if version != self._version:
+                    continue
+                break
             # Commit.
             self._version += 1
             if worker is not None and sequence is not None:
@@ -504,21 +513,19 @@ class Round:
     def _end_hopeless(self) -> bool:
         """End the takes that the live workers cannot satisfy; True if there were any."""
         ended = False
-        num_deferred = len(self._deferred.contributions)
-        fresh = self._membership.capacity(self._deferred.by_worker)
-        now, have = self._membership.capacity(self._open.by_worker), self._open.num_gradients
-        if fresh is None or now is None:
+        now, later = self._membership.most_in(self._open), self._membership.most_in(self._deferred)
+        if now is None or later is None:
             return False
         for ticket in list(self._queue):
             is_head = bool(self._queue) and self._queue[0] is ticket
             # One further back gets this round if those before it end, else a later one.
-            possible = have + now if is_head else max(have + now, fresh + num_deferred)
+            possible = now if is_head else max(now, later)
             if ticket.num_required <= possible:
                 continue
             live, left = self._membership.num_live, self._membership.left
             error = UnavailableError(
                 f"take: {live} workers live, {ticket.num_required} gradients needed, {possible} can come at "
-                f"most ({have} are here); left: {self._membership.left_in_words}",
+                f"most ({self._open.num_gradients} are here); left: {self._membership.left_in_words}",
                 live=live,
                 needed=ticket.num_required,
                 left=left,
@@ -538,8 +545,9 @@ class Round:
                     return None
                 prefix = Prefix(list(log), self._open.num_bytes, self._serial, threading.get_ident())
                 compaction = weakref.ref(prefix)
-                if version == self._version:
-                    break
+                if version != self._version:
+                    continue
+                break
             # Commit.
             self._version += 1
             self._compaction = compaction
@@ -605,14 +613,14 @@ class Round:
             self._recover()
             self._check_open(handle)
             self._version += 1
-            self._membership.join(worker)
+            self._membership.join(worker, self._open, self._deferred)
             self._serve()  # now that all have joined, it may be certain that a take cannot be satisfied
 
     def leave(self, worker: Worker, why: str | None = None) -> None:
         """Count a worker as gone. Takes that end because of that say why, if it is known."""
         with self._lock:
             self._version += 1
-            self._membership.leave(worker, why)
+            self._membership.leave(worker, why, self._open, self._deferred)
             self._serve()
 
     def last_sequence(self, handle: Handle, worker: Worker) -> int:
@@ -633,6 +641,12 @@ class Round:
         """The named workers that are live."""
         with self._lock:
             return self._membership.num_live
+
+    def most_gradients(self) -> int | None:
+        """Return the largest quorum that a new take can still get; None if there is no bound."""
+        with self._lock:
+            now, later = self._membership.most_in(self._open), self._membership.most_in(self._deferred)
+            return max(now, later) if self._queue and now is not None and later is not None else now
 
     # State
 
@@ -680,7 +694,7 @@ class Round:
         """Return a monitoring snapshot."""
         with self._lock:
             self._recover()
-            live = sort_workers([worker for worker, is_live in self._membership.all.items() if is_live])
+            live = self._membership.live
             return Overview(
                 self.step,
                 self.publication.step,
@@ -692,7 +706,7 @@ class Round:
                 len(self._undelivered),
                 self.held_bytes,
                 live,
-                tuple([worker for worker in live if worker not in self._open.by_worker]),
+                tuple(worker for worker in live if worker not in self._open.by_worker),
             )
 
     def num_accumulated(self, handle: Handle) -> int:
@@ -749,8 +763,9 @@ class Round:
                     dict(self._marks),
                     self._membership.all,
                 )
-                if version == self._version:
-                    return snapshot
+                if version != self._version:
+                    continue
+                return snapshot
 
     def restore(self, handle: Handle, snapshot: Snapshot, members: dict[Worker, bool] | None) -> None:
         """Replace the state of the round, which must hold no gradients, by a snapshot; serve waiting takes.
@@ -783,8 +798,9 @@ class Round:
                     )
                 undelivered = [batch.with_serial(serial + i) for i, batch in enumerate(snapshot.undelivered)]
                 after = serial + len(undelivered) + 1
-                if version == self._version:
-                    break
+                if version != self._version:
+                    continue
+                break
             # Commit.
             self._version += 1
             self.step = snapshot.step
@@ -794,7 +810,7 @@ class Round:
             self._marks, self._serial = marks, after
             self.compact_above_bytes = self._compact_from_bytes
             if members is not None:
-                self._membership.replace(members)
+                self._membership.replace(members, log, deferred)
             self.publication.publish(snapshot.published_step)
             if self.arrivals is not None:
                 self.arrivals.restart(self.step, self._open.num_gradients)

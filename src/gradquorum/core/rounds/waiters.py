@@ -12,9 +12,7 @@ from msgspec import Struct
 from gradquorum.core.errors import CancelledError, GradQuorumError
 from gradquorum.core.rounds.records import Batch
 from gradquorum.core.system.clock import Deadline, monotonic
-
-RLock = Any
-"""`threading.RLock` is a function to the type checker. One lock for a round and all that belongs to it."""
+from gradquorum.core.system.locks import AnyLock
 
 _LOOK_UP_SECONDS = 0.5
 """The longest that the main thread may miss a signal: see `Waiter.wait`."""
@@ -43,7 +41,7 @@ class Waiter(Struct, eq=False):
 
     def prepare_to_wait(self) -> None:
         """Make what `wait` waits for and what wakes it. The caller holds the lock."""
-        gate = threading.Lock()
+        gate = threading.Lock()  # noqa: TID251  # never used in a `with`
         gate.acquire()
         wake = gate.release
         # Commit.
@@ -109,8 +107,8 @@ def leave_line(line: deque[Any], waiter: Waiter, error: Exception | None = None)
 
     The caller holds the lock.
     """
-    while waiter in (everybody := list(line)):
-        i = everybody.index(waiter)
+    while waiter in line:
+        i = line.index(waiter)
         try:
             found = line[i]
         except IndexError:  # what ran meanwhile has shortened the line
@@ -133,7 +131,7 @@ def cancel_closed(line: deque[Any], message: str) -> None:
             leave_line(line, waiter, CancelledError(message))
 
 
-def check_may_wait(lock: RLock) -> None:
+def check_may_wait(lock: AnyLock) -> None:
     """Refuse to wait while this thread holds the lock: nobody could end the wait.
 
     Raises:
@@ -146,16 +144,18 @@ def check_may_wait(lock: RLock) -> None:
         )
 
 
-def wait_in_line(waiter: Waiter, line: deque[Waiter], lock: RLock, deadline: Deadline) -> None:
+def wait_in_line(waiter: Waiter, line: deque[Waiter], lock: AnyLock, deadline: Deadline) -> None:
     """Wait until woken or until the deadline, then leave the line.
 
     Raises:
         CancelledError: the handle was closed meanwhile.
     """
+    woken = False
     try:
         check_may_wait(lock)
-        waiter.wait(deadline.left())
+        woken = waiter.wait(deadline.left())
     finally:
-        with lock:
-            leave_line(line, waiter)
+        if not woken:  # else it has left, and the search would pass all who have lined up again
+            with lock:
+                leave_line(line, waiter)
     waiter.raise_error()

@@ -16,6 +16,7 @@ from queue import SimpleQueue
 from typing import Any
 
 from gradquorum.core.system.clock import monotonic
+from gradquorum.core.system.locks import Condition
 from gradquorum.core.system.threads import Daemon
 
 _MAX_THREADS = 32
@@ -43,7 +44,8 @@ class Background:
         """Begin afresh, with no threads."""
         self.jobs: SimpleQueue[Callable[[], Any]] = SimpleQueue()
         """`put` is one C call: it may be made under a lock and no signal comes between."""
-        self._lock = threading.RLock()  # a signal handler may come in between
+        self._lock = Condition()
+        """Reentrant, as a signal handler may come in between. Notified when a timer is added."""
         self._num_threads = 0
         """Guarded by _lock, like all that follows."""
         self._num_idle = 0
@@ -53,8 +55,6 @@ class Background:
         """A heap."""
         self._num_cancelled = 0
         """Timers in the heap whose call was cancelled."""
-        self._earlier = threading.Condition(self._lock)
-        """A timer was added that comes first."""
         self._serial = itertools.count()
 
     def start(self) -> None:
@@ -76,7 +76,7 @@ class Background:
         timer = Timer(call)
         with self._lock:
             heapq.heappush(self._timers, (moment, next(self._serial), timer))
-            self._earlier.notify()
+            self._lock.notify_all()
         return timer
 
     def cancel(self, timer: Timer) -> None:
@@ -87,7 +87,7 @@ class Background:
             timer.call = None
             self._num_cancelled += 1
             if self._num_cancelled > _MAX_CANCELLED and 2 * self._num_cancelled > len(self._timers):
-                self._timers = [entry for entry in self._timers if entry[2].call is not None]
+                self._timers = list(entry for entry in self._timers if entry[2].call is not None)
                 heapq.heapify(self._timers)
                 self._num_cancelled = 0
 
@@ -115,9 +115,10 @@ class Background:
             self._watching = True
         while True:
             with self._lock:
-                while not self._timers or self._timers[0][0] > monotonic():
-                    ahead = self._timers[0][0] - monotonic() if self._timers else threading.TIMEOUT_MAX
-                    self._earlier.wait(min(max(ahead, 0.0), threading.TIMEOUT_MAX))
+                ahead = self._timers[0][0] - monotonic() if self._timers else threading.TIMEOUT_MAX
+                if ahead > 0:
+                    self._lock.wait(min(ahead, threading.TIMEOUT_MAX))
+                    continue
                 timer = heapq.heappop(self._timers)[2]
                 call, timer.call = timer.call, None
                 if call is None:

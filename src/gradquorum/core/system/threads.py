@@ -1,4 +1,4 @@
-"""Threads, events and locks that stay sound under Ctrl-C and at the exit of the interpreter."""
+"""Threads and events that stay sound under Ctrl-C and at the exit of the interpreter."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from collections.abc import Callable
 from queue import Empty, SimpleQueue
 from typing import Any
 from weakref import WeakValueDictionary
+
+from gradquorum.core.system.locks import new_rlock
 
 
 class Daemon(threading.Thread):
@@ -22,7 +24,8 @@ class Daemon(threading.Thread):
 
         What a signal's handler raises meanwhile, such as KeyboardInterrupt, comes out; the thread may run nevertheless.
         """
-        handled = sys.exception()
+        registry_lock = vars(threading).get("_active_limbo_lock") or new_rlock()  # a forked child has a new one
+        handled, was_held = sys.exception(), registry_lock._is_owned()
         try:
             super().start()
         except RuntimeError as error:
@@ -32,6 +35,10 @@ class Daemon(threading.Thread):
             if interrupt is None or interrupt is handled:
                 raise
             raise interrupt from None
+        finally:
+            # CPython 3.14 can leak it (see `locks`), and then no thread could begin or end.
+            if not was_held and registry_lock._is_owned():
+                registry_lock.release()
 
 
 class _LastThread(threading.Thread):
@@ -67,12 +74,12 @@ class KeyLocks:
     """
 
     def __init__(self) -> None:
-        self._lock = threading.RLock()
+        self._lock = new_rlock()
         self._locks: WeakValueDictionary[str, Any] = WeakValueDictionary()
 
     def __getitem__(self, key: str) -> Any:
         with self._lock:
-            return self._locks.setdefault(key, threading.RLock())
+            return self._locks.setdefault(key, new_rlock())
 
 
 class SignalSafeEvent:

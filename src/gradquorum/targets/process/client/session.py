@@ -16,6 +16,7 @@ import msgspec
 from gradquorum.core.errors import ClosedError, UnavailableError
 from gradquorum.core.rounds.records import Overview
 from gradquorum.core.system.clock import monotonic
+from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.system.threads import KeyLocks, after_other_threads
 from gradquorum.targets.futures import LongWait
 from gradquorum.targets.process.client.connection import Connection
@@ -33,7 +34,7 @@ _POLL_SECONDS = 0.5
 _GIVE_UP_SECONDS = 1.0
 _clients: dict[str, Client] = {}
 """Sessions by path. Changes hold `_clients_lock`; an insertion also holds the path's lock in `_connecting`."""
-_clients_lock = threading.RLock()
+_clients_lock = new_rlock()
 _connecting = KeyLocks()
 
 
@@ -49,7 +50,7 @@ def client_of(address: str | os.PathLike[str]) -> Client:
         client = _clients.get(path)
         if client is None or not client.alive:
             with _clients_lock:
-                for gone in [known for known, other in _clients.items() if not other.alive]:
+                for gone in list(known for known, other in _clients.items() if not other.alive):
                     del _clients[gone]  # and with it its connections and their memory
             client = Client(path)
             with _clients_lock:
@@ -90,7 +91,7 @@ def _after_fork() -> None:
     global _clients, _clients_lock, _connecting, _main_thread
     for client in _clients.values():
         client.forget()
-    _clients, _clients_lock, _connecting = {}, threading.RLock(), KeyLocks()
+    _clients, _clients_lock, _connecting = {}, new_rlock(), KeyLocks()
     _main_thread = threading.main_thread().ident
 
 
@@ -102,6 +103,13 @@ _main_thread = threading.main_thread().ident
 
 def _in_main_thread() -> bool:
     return threading.get_ident() == _main_thread
+
+
+def _read_to_end(channel: Channel) -> None:
+    """Discard messages until the server closes the connection, which raises `BrokenChannel`, or for a second."""
+    until = monotonic() + _GIVE_UP_SECONDS
+    while channel.readable(max(until - monotonic(), 0.0)):
+        channel.receive(_MAX_REPLY_BYTES)
 
 
 class Client:
@@ -120,7 +128,7 @@ class Client:
         """Why the session has ended."""
         self._is_forked = False
         """Whether the session ended because this process is a forked child."""
-        self._lock = threading.RLock()
+        self._lock = new_rlock()
         """Held while the session ends."""
         self.handovers: set[Any] = set()
         """Pending takes of coroutines, tracked in case their event loop is closed."""
@@ -214,10 +222,13 @@ class Client:
                 self._failure = failure
                 self._finalizer.cancel()
                 self._anchor.close()  # if the server lives, it ends our leases now
-                for idle in self._idle.values():
-                    while idle:
-                        idle.pop().channel.close()
+                self._close_idle()
             return self._failure
+
+    def _close_idle(self) -> None:
+        for idle in self._idle.values():
+            while idle:
+                idle.pop().channel.close()
 
     def _say_goodbye(self) -> None:
         """End the session in an orderly way, as the process ends."""
@@ -374,9 +385,7 @@ class Client:
         channel = connection.channel
         try:
             channel.shut_down(socket.SHUT_WR)
-            until = monotonic() + _GIVE_UP_SECONDS
-            while channel.readable(max(until - monotonic(), 0.0)):
-                channel.receive(_MAX_REPLY_BYTES)
+            _read_to_end(channel)
         except BrokenChannel:
             pass
         finally:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
 from gradquorum.core.host.control import IsClosed
+from gradquorum.core.system.locks import new_lock
 from gradquorum.core.system.threads import Daemon, SignalSafeEvent
 from gradquorum.targets.futures import try_to_resolve
 from gradquorum.targets.process.client.connection import Connection
@@ -54,7 +54,7 @@ class ThreadedTake:
         self._queue = queue
         self._work: Any = (wait, on_reply, on_error, on_withdrawn)
         self._is_orphan = is_orphan
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._answered = False
         self._withdrawn = False
         self._ended = SignalSafeEvent()

@@ -21,7 +21,6 @@ import select
 import socket
 import struct
 import termios
-import threading
 import time
 from collections.abc import Callable
 from multiprocessing import AuthenticationError, connection
@@ -29,6 +28,7 @@ from typing import Any
 
 from gradquorum.core.errors import no_descriptor
 from gradquorum.core.system.clock import monotonic
+from gradquorum.core.system.locks import new_lock, try_acquire
 from gradquorum.targets.process.protocol.address import is_from_signal_handler, sockets
 from gradquorum.targets.process.protocol.messages import MAX_MESSAGE_BYTES
 
@@ -79,9 +79,9 @@ class Channel:
         self._socket = sock
         self._descriptor = sock.fileno()
         """-1 once closed, so that no system call hits another file that reuses the number."""
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         """Held while a message is sent, which may take long, and while the descriptor is closed."""
-        self._open_lock = threading.Lock()
+        self._open_lock = new_lock()
         """Held while the descriptor is closed, or borrowed for a call that does not wait. Taken after `_lock`."""
         self._poll: select.poll | None = None
         self._ahead = b""
@@ -134,7 +134,8 @@ class Channel:
 
         It is left out, too, if another thread is sending for longer than `patience` seconds.
         """
-        if not self._lock.acquire(timeout=patience):
+        [acquired] = try_acquire(self._lock, patience)
+        if not acquired:
             return True
         try:
             self._socket.send(frame(message), _AT_ONCE)

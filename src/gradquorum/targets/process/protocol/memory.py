@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import mmap
 import os
-import threading
 import weakref
 from queue import Empty, SimpleQueue
 from typing import Any
@@ -14,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.errors import ResourceExhaustedError
+from gradquorum.core.system.locks import new_lock
 from gradquorum.core.system.memfd import make_sealed, map_shared
 
 _LARGE_BYTES = 1 << 24
@@ -77,7 +77,7 @@ class SharedMemory:
     """
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._num_bytes = 0
         self._alive: dict[weakref.ref[Any], int] = {}
         """The mappings, and how large each is."""

@@ -6,13 +6,12 @@ budget of a single round is separate: see `gradquorum.core.rounds.budget`.
 
 from __future__ import annotations
 
-import threading
-
 from gradquorum.core.errors import CancelledError
 from gradquorum.core.rounds.budget import check_may_wait, why_refused
 from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import Deadline, monotonic
+from gradquorum.core.system.locks import new_lock, new_rlock
 from gradquorum.core.system.threads import SignalSafeEvent
 from gradquorum.targets.process.protocol.channel import BrokenChannel
 from gradquorum.targets.process.protocol.memory import SharedMemory
@@ -42,10 +41,10 @@ class MemoryBudget:
         """The bytes that each blocked apply needs. Setting or popping an entry needs no lock."""
         self._rounds = rounds
         self._server_ended = server_ended
-        self._peers_lock = threading.RLock()
+        self._peers_lock = new_rlock()
         self._orphaned: list[BufferPool] = []
         """Pools of closed connections in which rounds still held gradients."""
-        self._poll_lock = threading.Lock()
+        self._poll_lock = new_lock()
         self._known_full = 0.0, 0
         """A time and a size from the last poll: until that time, applies of at least that size skip their own poll."""
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import mmap
-import threading
 import weakref
 from collections import deque
 from collections.abc import Iterable
@@ -12,6 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from gradquorum.core.system.locks import new_rlock
 from gradquorum.targets.process.protocol.layout import LEND_FROM_BYTES
 from gradquorum.targets.process.protocol.memory import as_bytes
 
@@ -38,7 +38,7 @@ class BufferPool:
     """
 
     def __init__(self) -> None:
-        self._lock = threading.RLock()
+        self._lock = new_rlock()
         self._reclaimed: list[int] = []
         """Freed blocks that the client has not been told of yet."""
         self._blocks: dict[int, mmap.mmap] = {}

@@ -9,7 +9,6 @@ import contextlib
 import fcntl
 import logging
 import os
-import threading
 from collections.abc import Callable, Iterator
 
 from gradquorum.core.checkpoint.files import HALF_WRITTEN, read_checkpoint, read_spec, write_checkpoint
@@ -17,6 +16,7 @@ from gradquorum.core.errors import GradQuorumError, InvalidArgumentError, Resour
 from gradquorum.core.host.host import RoundHost
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.rounds.waiters import Handle
+from gradquorum.core.system.locks import new_lock
 from gradquorum.targets.checkpoint_folder import file_name, is_same_file, remove_durably, shared_name_of, try_lock
 from gradquorum.targets.interface import PRIVATE
 from gradquorum.targets.process.protocol.codec import from_json, to_json
@@ -116,7 +116,7 @@ class RoundFile:
     def __init__(self, path: str, check_folder: Callable[[], None]) -> None:
         self.path = path
         self._check_folder = check_folder
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._version = -1
         """The round's version at the last save."""
         self._is_over = False

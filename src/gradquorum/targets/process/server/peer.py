@@ -7,6 +7,7 @@ import threading
 from typing import Any
 
 from gradquorum.core.system.clock import Deadline, monotonic
+from gradquorum.core.system.locks import new_lock
 from gradquorum.targets.process.protocol.channel import HEARTBEAT_SECONDS, BrokenChannel, Channel
 from gradquorum.targets.process.protocol.codec import encode
 from gradquorum.targets.process.protocol.messages import Apply, Heartbeat, Lend
@@ -38,7 +39,7 @@ class Peer:
         """Type of the request that is being handled."""
         self.busy_since: float | None = None
         """When that request came, until it is answered."""
-        self._heartbeat_lock = threading.Lock()
+        self._heartbeat_lock = new_lock()
         """Held from the check of `busy_since` until the heartbeat is sent."""
 
     @property

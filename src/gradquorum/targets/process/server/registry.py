@@ -6,7 +6,6 @@ import contextlib
 import functools
 import logging
 import os
-import threading
 import weakref
 from queue import Empty, SimpleQueue
 
@@ -17,9 +16,10 @@ from gradquorum.core.host.host import RoundHost
 from gradquorum.core.host.reducers import make_reducers
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.rounds.membership import Worker
-from gradquorum.core.rounds.waiters import Handle, RLock
+from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.background import background
 from gradquorum.core.system.clock import monotonic
+from gradquorum.core.system.locks import new_rlock
 from gradquorum.targets.codec import from_worker
 from gradquorum.targets.interface import PRIVATE
 from gradquorum.targets.leases import LeaseTable
@@ -120,7 +120,7 @@ class RoundRegistry:
 
     def __init__(self, checkpoints: Checkpoints | None = None) -> None:
         self._checkpoints = checkpoints
-        self._lock: RLock = threading.RLock()
+        self._lock = new_rlock()
         self._rounds: dict[str, HostedRound] = {}
         self._closed = False
         self.dropped: SimpleQueue[tuple[HostedRound, Handle]] = SimpleQueue()

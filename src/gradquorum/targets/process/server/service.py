@@ -17,6 +17,7 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.system.background import background
 from gradquorum.core.system.clock import monotonic
+from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.system.threads import Daemon, SignalSafeEvent, after_other_threads
 from gradquorum.targets.process.protocol import reentrancy
 from gradquorum.targets.process.protocol.address import Address
@@ -67,7 +68,7 @@ class Service:
     ) -> None:
         self._save_every = checkpoint_every or _SAVE_REST_SECONDS
         self._ended = SignalSafeEvent()
-        self._lock = threading.RLock()  # a signal handler may close what its thread is closing
+        self._lock = new_rlock()  # a signal handler may close what its thread is closing
         self._threads: set[int] = set()
         """Identifiers of the server's threads. `add` and `discard` need no lock."""
         self._is_being_closed = False

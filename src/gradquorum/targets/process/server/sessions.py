@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import itertools
 import secrets
-import threading
 
 from gradquorum.core.errors import ClosedError
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.waiters import Handle
+from gradquorum.core.system.locks import new_lock, new_rlock
 from gradquorum.targets.process.protocol.channel import Channel
 from gradquorum.targets.process.protocol.codec import encode
 from gradquorum.targets.process.protocol.messages import Bye
@@ -30,10 +30,10 @@ class Session:
         """Whether the process has said goodbye."""
         self._rounds = rounds
         self._channel = channel
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._handles: dict[int, tuple[HostedRound, Handle]] = {}
         self._numbers = itertools.count()
-        self._leases: set[tuple[HostedRound, Worker]] = set()
+        self._leases: dict[HostedRound, set[Worker]] = {}
         self._ended = False
 
     def add(self, hosted: HostedRound, handle: Handle) -> int:
@@ -60,7 +60,7 @@ class Session:
         if found is not None:
             self._rounds.release(*found)
             with self._lock:
-                self._leases = {lease for lease in self._leases if not lease[0].closed}
+                self._leases = dict(leases for leases in self._leases.items() if not leases[0].closed)
 
     def undo_open(self, number: int) -> None:
         """Roll back an `Open` whose reply never reached the client."""
@@ -71,7 +71,7 @@ class Session:
 
     def has_joined(self, hosted: HostedRound, worker: Worker) -> bool:
         """Return whether a worker is live as long as this session."""
-        return (hosted, worker) in self._leases
+        return worker in self._leases.get(hosted, ())
 
     def join(self, hosted: HostedRound, worker: Worker) -> bool:
         """Let a worker be live as long as this session; called before it joins the round.
@@ -79,19 +79,18 @@ class Session:
         Returns:
             Whether that is new, and the worker is live over another session, too.
         """
-        lease = hosted, worker
-        if lease in self._leases:
+        if self.has_joined(hosted, worker):
             return False
         with self._lock:
             if self._ended:
                 raise ClosedError("the client has gone")
-            self._leases.add(lease)
+            self._leases.setdefault(hosted, set()).add(worker)
             return self._rounds.lease(hosted, worker, self)
 
     def leave(self, hosted: HostedRound, worker: Worker) -> None:
         """Let a worker leave, whatever other sessions it had joined over."""
         with self._lock:
-            self._leases.discard((hosted, worker))
+            self._leases.get(hosted, set()).discard(worker)
         self._rounds.end_lease(hosted, worker, self)
         hosted.round.leave(worker)
 
@@ -102,7 +101,8 @@ class Session:
         """
         with self._lock:
             self._ended = True
-            handles, leases = list(self._handles.values()), list(self._leases)
+            handles = list(self._handles.values())
+            leases = [(hosted, worker) for hosted, workers in self._leases.items() for worker in workers]
             self._handles.clear()
             self._leases.clear()
         for hosted, handle in handles:  # first, so that an apply in progress cannot make a worker join again
@@ -126,7 +126,7 @@ class SessionTable:
 
     def __init__(self, rounds: RoundRegistry) -> None:
         self._rounds = rounds
-        self._lock = threading.RLock()  # a signal handler may close what its thread is closing
+        self._lock = new_rlock()  # a signal handler may close what its thread is closing
         self._sessions: dict[bytes, Session] = {}
         self.closed = False
         """Whether the server has begun to close."""

@@ -9,6 +9,7 @@ from gradquorum.core.errors import UnavailableError
 from gradquorum.core.rounds.dedup import NO_MARKS, WINDOW, Marks
 from gradquorum.core.rounds.membership import Worker, sort_workers
 from gradquorum.core.rounds.records import ApplyOptions
+from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.values.receipts import ApplyStatus
 from gradquorum.targets.ray.protocol.messages import Judged, Resumed, WorkerProgress
 
@@ -32,7 +33,7 @@ class InFlight:
     """
 
     def __init__(self) -> None:
-        self._lock = threading.RLock()
+        self._lock = new_rlock()
         self._accepted: dict[Worker, _Accepted] = {}
         """By worker, the gradients in flight and the thread that applied the last one."""
         self._unsequenced: dict[int, int] = {}
@@ -59,7 +60,7 @@ class InFlight:
         with self._lock:
             late = self._late(incarnation)
             if late is None:
-                for other in [other for other in list(self._unsequenced) if other < judged.watermark]:
+                for other in (other for other in list(self._unsequenced) if other < judged.watermark):
                     self._unsequenced.pop(other, None)
             if options.worker is not None and options.sequence is not None:
                 serials = {options.sequence: serial} if kept else {}
@@ -131,9 +132,9 @@ class InFlight:
             if not self._lost and not self._num_lost:
                 return
             mine = threading.get_ident()
-            workers = [
+            workers = list(
                 w for w, lost in list(self._lost.items()) if (lost.thread == mine if worker is None else w == worker)
-            ]
+            )
             resend = tuple(
                 (worker, sequence)
                 for worker in sort_workers(workers)

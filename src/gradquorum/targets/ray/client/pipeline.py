@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from gradquorum.core.errors import ClosedError, GradQuorumError, UnavailableError
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.records import ApplyOptions
+from gradquorum.core.system.locks import Condition
 from gradquorum.core.system.threads import Daemon
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.futures import SteadyFuture
@@ -44,9 +45,7 @@ class SubmittingTarget:
         self._sender = sender
         self._client = client
         self._max_in_flight = max_in_flight
-        self._lock = threading.RLock()
-        """The lock of `_changed`, entered directly: Ctrl-C in `Condition.__exit__` could leave it held."""
-        self._changed = threading.Condition(self._lock)
+        self._changed = Condition()
         self._waiting: deque[_Submitted] = deque()
         self._num_in_flight = 0
         self._closed = False
@@ -62,7 +61,7 @@ class SubmittingTarget:
         future = PendingApply()
         future.set_running_or_notify_cancel()
         submitted = _Submitted(prepared, threading.get_ident(), future)
-        with self._lock:
+        with self._changed:
             self._changed.wait_for(lambda: self._closed or self._num_in_flight < self._max_in_flight)
             if self._closed:
                 raise ClosedError("this pipeline has been closed; make a new one to go on")
@@ -73,7 +72,7 @@ class SubmittingTarget:
 
     def end(self) -> None:
         """Let the thread end when all that was submitted has its answer."""
-        with self._lock:
+        with self._changed:
             self._closed = True
             self._changed.notify_all()
 
@@ -85,7 +84,7 @@ class SubmittingTarget:
     def _run(self) -> None:
         sent: deque[tuple[list[_Submitted], int, Any, list[Any]]] = deque()
         while True:
-            with self._lock:
+            with self._changed:
                 if not sent:
                     self._changed.wait_for(lambda: self._closed or bool(self._waiting))
                 batch = list(self._waiting) if len(sent) < _MAX_CALLS else []
@@ -146,7 +145,7 @@ class SubmittingTarget:
                 self._end(one.future.set_result, receipt)
 
     def _end(self, end: Any, outcome: Any) -> None:
-        with self._lock:
+        with self._changed:
             self._num_in_flight -= 1
             self._changed.notify_all()
         end(outcome)

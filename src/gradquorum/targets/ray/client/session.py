@@ -21,6 +21,7 @@ from gradquorum.core.host.control import Operation
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.system.clock import Deadline, monotonic
+from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.system.threads import Daemon, KeyLocks
 from gradquorum.targets.ray.client.in_flight import InFlight
 from gradquorum.targets.ray.cluster import ACTOR_OPTIONS, actor_name, connected_ray, connection
@@ -141,7 +142,7 @@ class Client:
         self._connection = connection(self._ray)
         self._is_in_task = self._ray.get_runtime_context().worker.mode == self._ray.WORKER_MODE
         self._keepalive = self._new_keepalive()
-        self._lock = threading.RLock()
+        self._lock = new_rlock()
         self.incarnation = 0
         self.reason = ""
         self.is_durable = False
@@ -369,7 +370,9 @@ class Client:
             raise GradQuorumError(f"an actor of the round {self.shared_name!r} failed: {error.cause!r}") from error
         deadline = monotonic() + _RESTART_SECONDS
         with self._lock:
-            while self.incarnation == seen:
+            while True:
+                if self.incarnation != seen:
+                    break
                 self.check()
                 try:
                     resumed = self._register(seen)

@@ -73,14 +73,15 @@ class Taker:
         if merge is None and (kept := self._take_kept(build)):
             return kept[0]
         take, merged = self._client.new_number(), None
-        request, both = _Request(num_required, timeout, exact), _with_merged(build)
         try:
+            request, both = _Request(num_required, timeout, exact), _with_merged(build)
             while True:
                 received = self._receive(take, request, both, merge)
                 assert received is not None  # nobody withdraws it
                 merged, result = received[0]
-                if self._deliver(take):
-                    return result
+                if not self._deliver(take):
+                    continue  # unconditional, so that Ctrl-C here reaches the handler: see `core.system.locks`
+                return result
         except BaseException:
             self._to_give_back[take] = merged if merge is None else None
             self._give_back(take)
@@ -352,8 +353,9 @@ class Taker:
                 received = await outcome_of(arrived)
                 merged, result = received
                 self._loops[take] = loop, merged
-                if await self._deliver_async(take, loop):
-                    return result
+                if not await self._deliver_async(take, loop):
+                    continue  # as in `take`
+                return result
         except BaseException:
             if take in self._loops:  # else `reclaim` has given it back, and this is the garbage collector
                 self._to_give_back[take] = merged

@@ -26,7 +26,7 @@ def attach_unpickled(attach: Callable[[], AbstractTarget], address: Any, shared_
     if lock is None:
         return attach()
     attached: concurrent.futures.Future[AbstractTarget] = concurrent.futures.Future()
-    ended = threading.Condition(lock)
+    ended = threading.Condition(lock)  # noqa: TID251  # on Ray's lock, which the wait must release
 
     def run() -> None:
         try:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import Executor
@@ -20,6 +19,7 @@ from gradquorum.core.host.host import RoundHost
 from gradquorum.core.rounds.records import Snapshot
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import monotonic
+from gradquorum.core.system.locks import new_lock
 from gradquorum.targets.checkpoint_folder import file_name, is_same_file, remove_durably, try_lock
 from gradquorum.targets.ray.coordinator.committed import CommittedState
 from gradquorum.targets.ray.protocol.messages import TakeKey
@@ -47,7 +47,7 @@ class CheckpointFile:
         self._lock_path = os.path.join(folder, file_name(shared_name, ".lock"))
         self.io_lock = asyncio.Lock()
         """Serializes saves and loads in the coordinator's event loop."""
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._claim: int | None = None
         """Descriptor of a locked file beside it: names are free in each namespace, but a folder may serve several."""
 
