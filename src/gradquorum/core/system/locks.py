@@ -27,12 +27,13 @@ AnyLock = Any
 class _GuardedLock:
     """A wrapper whose ``with`` block begins in the same instant in which it acquires the lock."""
 
-    __slots__ = ("__exit__", "__weakref__", "_acquisitions", "_lock")
+    __slots__ = ("__exit__", "__weakref__", "_acquisitions", "_lock", "release")
 
     def __init__(self, lock: AnyLock) -> None:
         self._lock = lock
         self._acquisitions = iter(lock.acquire, None)
         self.__exit__: Callable[..., None] = lock.__exit__
+        self.release = lock.release  # not through `__getattr__`, on entry to which a signal can come
 
     def __enter__(self) -> None:
         for _ in self._acquisitions:
