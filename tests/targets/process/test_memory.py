@@ -1,7 +1,6 @@
 """Shared memory: sealed, counted, and gone with its last user; blocks that are never written to while they are read."""
 
 import gc
-import io
 import mmap
 import os
 import sys
@@ -72,14 +71,6 @@ def test_memory_that_is_not_there_is_refused(num_bytes):
     with pytest.raises(gq.ResourceExhaustedError) as caught:
         make_memory(num_bytes)
     assert caught.value.needed_bytes == num_bytes
-
-
-def test_memory_is_made_where_nothing_says_how_much_is_available(monkeypatch):
-    meminfo = "MemTotal: 1 kB\n"  # without MemAvailable
-    monkeypatch.setattr(
-        "gradquorum.targets.process.protocol.memory.open", lambda _: io.StringIO(meminfo), raising=False
-    )
-    os.close(make_memory(1 << 24))
 
 
 def test_memory_is_counted_while_it_is_mapped():

@@ -23,6 +23,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar
 
 from gradquorum.core.errors import GradQuorumError, ResourceExhaustedError, UnavailableError, no_descriptor
+from gradquorum.core.system.memory import LARGE_BYTES, available_bytes
 
 T = TypeVar("T")
 
@@ -136,10 +137,10 @@ class MemoryFile:
         """
         if sys.platform != "linux":
             raise GradQuorumError(f"shared_table: several processes need Linux, and this is {sys.platform}")
-        physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-        if num_bytes > physical:  # Linux would promise it, and kill who uses it
+        if num_bytes >= LARGE_BYTES and num_bytes > (available := available_bytes()):
             raise ResourceExhaustedError(
-                f"shape: expected a table that fits into {physical} bytes of memory, got one of {num_bytes}",
+                f"shape: expected a table that fits into the {available} bytes of memory that this process may still "
+                f"use, got one of {num_bytes}; make it smaller, free memory, or raise the container's or job's limit",
                 needed_bytes=num_bytes,
             )
         name = f"gradquorum-{os.urandom(16).hex()}"  # by which `attach` knows it again

@@ -15,39 +15,7 @@ from numpy.typing import NDArray
 from gradquorum.core.errors import ResourceExhaustedError
 from gradquorum.core.system.locks import new_lock
 from gradquorum.core.system.memfd import make_sealed, map_shared
-
-_LARGE_BYTES = 1 << 24
-"""From this size on, the available memory is checked first."""
-
-
-def _available_bytes() -> int:
-    """Return how much memory this process can still allocate before the OOM killer acts, as far as Linux tells."""
-    available = 2**63
-    with contextlib.suppress(OSError, ValueError, IndexError, StopIteration), open("/proc/meminfo") as file:
-        kilobytes = next(line.split()[1] for line in file if line.startswith("MemAvailable:"))
-        available = int(kilobytes) * 1024
-    with contextlib.suppress(OSError, ValueError), open("/proc/self/cgroup") as file:
-        for line in file:
-            _, controllers, group = line.rstrip("\n").split(":", 2)
-            if controllers == "memory":
-                root, most, used = "/sys/fs/cgroup/memory", "memory.limit_in_bytes", "memory.usage_in_bytes"
-            elif not controllers:
-                root, most, used = "/sys/fs/cgroup", "memory.max", "memory.current"
-            else:
-                continue
-            directory = os.path.join(root, group.lstrip("/"))
-            with contextlib.suppress(OSError, ValueError):  # "max" is no number: there is no limit
-                left = int(_read(directory, most)) - int(_read(directory, used))
-                # Pages of files that nobody has used lately count as used, and make room when room is needed.
-                words = _read(directory, "memory.stat").split()
-                name = "total_inactive_file" if "total_inactive_file" in words else "inactive_file"
-                available = min(available, left + int(words[words.index(name) + 1]))
-    return available
-
-
-def _read(directory: str, name: str) -> str:
-    with open(os.path.join(directory, name)) as file:
-        return file.read()
+from gradquorum.core.system.memory import LARGE_BYTES, available_bytes
 
 
 def make_memory(num_bytes: int) -> int:
@@ -56,8 +24,7 @@ def make_memory(num_bytes: int) -> int:
     Raises:
         ResourceExhaustedError: there is no memory, or no descriptor.
     """
-    if num_bytes >= _LARGE_BYTES and num_bytes > (available := _available_bytes()):
-        # Linux would not refuse: it would hand out page after page and then kill somebody.
+    if num_bytes >= LARGE_BYTES and num_bytes > (available := available_bytes()):
         raise ResourceExhaustedError(
             f"no shared memory: {num_bytes} bytes are needed and {available} available; nothing has changed",
             needed_bytes=num_bytes,
