@@ -43,6 +43,7 @@ from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 from gradquorum.targets.factory import open_shared, open_target
 from gradquorum.targets.futures import LongWait
+from gradquorum.targets.inherited import InheritedTarget
 from gradquorum.targets.interface import AbstractTarget
 
 R = TypeVar("R")
@@ -52,12 +53,23 @@ _POLL_SECONDS = 0.01
 
 _logger = logging.getLogger("gradquorum")
 
+_inheritable: weakref.WeakValueDictionary[int, AbstractAccumulator[Any]] = weakref.WeakValueDictionary()
+"""The handles on rounds of servers, by `id`."""
+
+
+def _after_fork() -> None:
+    for accumulator in list(_inheritable.values()):
+        accumulator._target = InheritedTarget(accumulator._target, accumulator._spec)
+
+
+os.register_at_fork(after_in_child=_after_fork)
+
 
 class AbstractAccumulator(ABC, Generic[R]):
     """A handle on a round whose takes return an `R`.
 
-    Threads: all methods may be called from any number of threads. In a forked child they raise `ClosedError`. A handle
-    on a local round cannot be pickled; one on a server's round can, and attaches again where it is unpickled.
+    Threads: all methods may be called from any number of threads. A handle on a server's round attaches again where it
+    is unpickled, and in a forked child. One on a local round cannot be pickled, and raises `ClosedError` in a child.
     """
 
     def __init__(self, spec: RoundSpec, shared_name: str | None, name: str, target: object) -> None:
@@ -72,6 +84,8 @@ class AbstractAccumulator(ABC, Generic[R]):
         self._spec = spec
         self._name = name.rsplit("/", 1)[-1]
         self._target: AbstractTarget = open_target(spec, shared_name, target)
+        if self._target.is_inheritable:
+            _inheritable[id(self)] = self
         self._warned_stale = False
         self._newest_workers: weakref.WeakValueDictionary[int | str, Any] = weakref.WeakValueDictionary()
         """The newest worker handle of each name."""

@@ -15,6 +15,9 @@ from gradquorum.core.inputs.arguments import check_count
 from gradquorum.core.inputs.specs import AbstractSpec, EngineName, Reduction, RoundSpec
 from gradquorum.core.inputs.staleness import Staleness
 from gradquorum.targets.interface import AbstractServer, AbstractTarget
+
+# Not lazily: a child that is forked while another thread imports the client would wait for that import for ever.
+from gradquorum.targets.process.client.target import open_remote
 from gradquorum.targets.process.server.service import Service
 
 
@@ -145,7 +148,7 @@ class Server(AbstractServer):
     ) -> SparseConditionalAccumulator | ConditionalAccumulator:
         """Return an accumulator on a round of this server, for this process. Its calls do not use the socket.
 
-        It can be pickled, and attaches over the socket where it is unpickled.
+        It attaches over the socket where it is unpickled, and in a forked child.
 
         Args:
             dtype: as for the class, like all arguments below.
@@ -174,7 +177,7 @@ class Server(AbstractServer):
         """Close all rounds and connections, and remove the socket. Closing twice does nothing.
 
         Waiting takes, in this and other processes, end with `CancelledError`, and later calls with `ClosedError`.
-        Rounds kept in a checkpoint folder are saved.
+        Rounds kept in a checkpoint folder are saved. In a forked child it does nothing: the server is the parent's.
 
         Returns:
             The number of accepted gradients of other rounds discarded because no take had delivered them.
@@ -185,7 +188,9 @@ class Server(AbstractServer):
         return self._service.close()
 
     def _open(self, spec: RoundSpec | None, shared_name: str) -> AbstractTarget:
-        """Open a round for this process, bypassing the socket."""
+        """Open a round for this process, bypassing the socket unless this is a forked child."""
+        if self._service.is_foreign:
+            return open_remote(self.address, shared_name, spec, create=True)
         return self._service.open(spec, shared_name)
 
     def __enter__(self) -> Self:
@@ -198,5 +203,7 @@ class Server(AbstractServer):
         raise TypeError("a server lives in its process and cannot be pickled or copied; send its address")
 
     def __repr__(self) -> str:
+        if self._service.is_foreign:
+            return f"<Server at {self.address}: of the parent process>"
         state = "closed" if self._service.closing else f"{len(self._service.rounds.all())} rounds"
         return f"<Server at {self.address}: {state}>"

@@ -25,14 +25,16 @@ class AbstractWorker:
     offered through the older one may be dropped as duplicates. After an exception, offer the same gradient again: the
     next one offered has its number. A ``with`` block ends with `leave`.
 
-    A handle cannot be pickled or copied: call `worker(name)` in the process that is the worker, which is then known to
-    have left when it ends.
+    A handle cannot be pickled, copied or used in a forked child: call `worker(name)` in the process that is the worker,
+    which is then known to have left when it ends.
     """
 
     def __init__(self, accumulator: AbstractAccumulator[Any], name: int | str) -> None:
         self._accumulator = accumulator
         self._name = name = check_worker(name)
-        if accumulator._target.join(name):
+        self._target = accumulator._target
+        """The one over which it joined. In a forked child the accumulator has another."""
+        if self._target.join(name):
             _logger.warning(
                 "worker %r is live over another connection, too, which may be that of another process. If that is not "
                 "about to end, give each a name of its own: gradients of both may be dropped as duplicates",
@@ -79,12 +81,17 @@ class AbstractWorker:
         if self._live:
             newest = self._accumulator._newest_workers.get(self._name, self)
             if newest is self or not newest._live:
-                self._accumulator._target.leave(self._name)
+                self._target.leave(self._name)
             self._live = False  # last, so that the next call finishes one that Ctrl-C interrupted
 
     def _check_live(self) -> None:
         if not self._live:
             raise ClosedError(f"worker {self._name!r} has left; ask for a new handle with worker({self._name!r})")
+        if self._target is not self._accumulator._target:
+            raise ClosedError(
+                f"the handle of worker {self._name!r} belongs to the process that made it and this is a forked child "
+                f"of that one; call worker({self._name!r}) in the child instead"
+            )
 
     def _offer(self, gradients: CheckedGradient, weight: float, copy: bool, timeout: float | None) -> ApplyReceipt:
         """Apply with the next sequence number."""

@@ -34,6 +34,8 @@ class AbstractTarget(ABC):
     shared_name: str | None = None
     num_workers_found: int = 0
     """Number of workers that were already live when this handle was opened, as after a restart of the chief."""
+    is_inheritable = False
+    """Whether a forked child can attach to the round again: see `InheritedTarget`."""
 
     @abstractmethod
     def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:

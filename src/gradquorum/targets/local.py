@@ -107,8 +107,8 @@ class LocalTarget(AbstractTarget):
         """Return the host, unless this is a forked child of its process."""
         if self._is_foreign:
             raise ClosedError(
-                "this accumulator belongs to the process that made it and this is a forked child of that one; to share "
-                "the round of a Server, start the child with the 'spawn' method; for another round, make one here"
+                "this accumulator belongs to the process that made it and this is a forked child of that one; a child "
+                "can share only the round of a Server: make it with target=gradquorum.Server() before the fork"
             )
         return self._host
 

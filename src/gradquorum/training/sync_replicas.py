@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Self
@@ -133,6 +134,7 @@ class SyncReplicas:
         check_membership(group, self._num_workers, self._max_per_worker)
         self._group: AbstractAccumulator[Any] = group
         self._update: AbstractUpdate | None = None if update is None else make_update(group, update, params)
+        self._process = os.getpid()
         self._running = new_lock()
         self._failures: list[tuple[int, Exception]] = []
         """Failures of workers in this process, oldest first. Appended to by any thread."""
@@ -177,10 +179,15 @@ class SyncReplicas:
         return ReplicaWorker(self._group, number, self._max_per_worker, self._on_failure)
 
     def _on_failure(self, worker: int, error: Exception) -> None:
-        if self._update is not None:  # else there is no `run` to raise it
+        if self._is_chief:  # else there is no `run` to raise it
             self._failures.append((worker, error))
 
     # The chief
+
+    @property
+    def _is_chief(self) -> bool:
+        """Whether `update` was given in this process. A forked child only has workers, like one that unpickled this."""
+        return self._update is not None and self._process == os.getpid()
 
     def run(self, rounds: int | None, *, timeout: float | None = None) -> int:
         """Run rounds: wait for the required gradients, update the parameters, publish the next step.
@@ -212,7 +219,7 @@ class SyncReplicas:
         Threads:
             Blocks. Ctrl-C interrupts it; a round that `update` has not been given by then is kept for the next `run`.
         """
-        if self._update is None:
+        if self._update is None or not self._is_chief:
             raise InvalidArgumentError("run: expected to be called where update= was given: the chief's process")
         if rounds is not None:
             rounds = check_count("rounds", rounds, 0, or_none=True)
@@ -363,7 +370,9 @@ class SyncReplicas:
             The number of accepted gradients that were discarded. A round that an interrupted `run` has kept is not
             among them: the log says that it was dropped.
         """
-        discarded = self._group.close(for_all=self._update is not None)
+        discarded = self._group.close(for_all=self._is_chief)
+        if not self._is_chief:
+            return discarded
         [acquired] = try_acquire(self._running)
         if acquired:  # else `run` goes on with it
             try:

@@ -90,7 +90,7 @@ class ReplicaWorker:
         """
         deadline = Deadline(check_timeout(timeout))
         with self._detect_close():
-            if self._wait_for is not None:
+            if self._wait_for is not None and os.getpid() == self._process:  # in a forked child `begin` raises
                 self._wait(self._wait_for, deadline)
                 self._wait_for = None
             step: int = self._worker.begin()

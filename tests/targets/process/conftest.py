@@ -6,7 +6,9 @@ import pytest
 collect_ignore_glob = [] if sys.platform == "linux" else ["*"]  # several processes need Linux
 
 # Its children begin where this one is: with the library loaded and nothing used.
-multiprocessing.set_forkserver_preload([f"tests.targets.process.{name}" for name in ("chaos", "children", "restarts")])
+multiprocessing.set_forkserver_preload(
+    [f"tests.targets.process.{name}" for name in ("chaos", "children", "forks", "restarts")]
+)
 
 
 @pytest.fixture

@@ -29,42 +29,6 @@ def test_threads_of_a_child_keep_their_handles_and_server_after_its_target_has_r
     assert exit_code(process) == 0
 
 
-FORK = """
-import os, sys
-import gradquorum as gq
-server = gq.Server()
-acc = gq.SparseConditionalAccumulator("float32", (5, 1), "forked", target=server.address)
-mine = server.accumulator("float32", (5, 1), "forked")
-acc.apply_grad([0], [[1.0]])
-group = gq.SparseConditionalAccumulator("float32", target=server.address, expected_workers=1, max_per_worker=1)
-worker = gq.SyncReplicas(group, 1, num_workers=1, update=print).worker(0)
-child = os.fork()
-if child == 0:
-    status = 0
-    calls = [lambda: acc.apply_grad([0], [[1.0]]), lambda: acc.take_grad(1, timeout=0), acc.num_accumulated,
-             lambda: acc.submit_take(1), acc.publish, acc.discard, lambda: acc.wait_published(1, timeout=0),
-             mine.num_accumulated, lambda: mine.close(for_all=True), lambda: list(worker)]
-    for number, call in enumerate(calls):
-        try:
-            call()
-            status = 10 + number
-        except gq.ClosedError as error:
-            if "fork" not in str(error):
-                status = 30
-    again = gq.SparseConditionalAccumulator("float32", (5, 1), "forked", target=server.address)
-    again.apply_grad([0], [[3.0]])
-    os._exit(status)
-status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
-print(status, acc.take_grad(2, timeout=10).values[0, 0], acc.global_step)
-"""
-
-
-def test_fork_after_use_raises_in_the_child_where_a_new_handle_works():
-    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORK]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
-    assert done.stdout.split() == ["0", "2.0", "1"], done.stderr
-
-
 FORK_WHILE_CONNECTING = """
 import os, signal, sys, threading
 import gradquorum as gq

@@ -238,10 +238,7 @@ class Client:
     def forget(self) -> None:
         """In a forked child, close the parent's sockets."""
         self._is_forked = True
-        self._failure = ClosedError(
-            "this handle belongs to the process that made it and this is a forked child of that one; make a new "
-            "one here (the same shared_name and target), or start the child with the 'spawn' method"
-        )
+        self._failure = ClosedError("this call was begun by the parent of this forked child; make a new one here")
         self._anchor.forget()
         for connection in [*self._idle[False], *self._idle[True]]:
             connection.channel.forget()

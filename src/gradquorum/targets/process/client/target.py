@@ -77,6 +77,8 @@ def open_remote(address: str, shared_name: str, spec: RoundSpec | None, create: 
 class ProcessTarget(AbstractTarget):
     """One handle on a round of a server."""
 
+    is_inheritable = True
+
     def __init__(self, client: Client, shared_name: str, opened: m.Opened, spec: RoundSpec) -> None:
         self._client = client
         self._handle = handle = opened.handle

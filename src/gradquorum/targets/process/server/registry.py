@@ -305,6 +305,8 @@ class RoundRegistry:
 class HostedTarget(LocalTarget):
     """A handle that the server's own process has on a round of its server."""
 
+    is_inheritable = True
+
     def __init__(self, rounds: RoundRegistry, shared_name: str, spec: RoundSpec | None, address: str) -> None:
         hosted, handle = rounds.open(shared_name, spec)
         super().__init__(hosted.host, handle)
@@ -315,9 +317,8 @@ class HostedTarget(LocalTarget):
         weakref.finalize(self, rounds.dropped.put, (hosted, handle)).atexit = False
 
     def close(self, for_all: bool) -> int:
-        if self._is_foreign and not for_all:
+        if self._is_foreign:
             return 0
-        self._checked_host()
         close = functools.partial(self._rounds.close, self._hosted, self._handle, for_all=for_all)
         if is_inside(self.address):  # a finalizer or signal handler: this thread may hold a lock, also that of a file
             background.jobs.put(lambda: log_discarded(close()))

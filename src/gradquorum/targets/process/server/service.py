@@ -13,7 +13,6 @@ import weakref
 from collections.abc import Callable
 from multiprocessing import util
 
-from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.system.background import background
 from gradquorum.core.system.clock import monotonic
@@ -109,9 +108,14 @@ class Service:
         """The absolute path of the socket."""
         return self._address.path
 
+    @property
+    def is_foreign(self) -> bool:
+        """Whether this is a forked child of the server's process."""
+        return self._address.is_foreign
+
     def close(self) -> int:
         """Implement `gradquorum.Server.close`. If Ctrl-C interrupts it, the next call or the exit finishes it."""
-        if self._address.is_foreign:
+        if self.is_foreign:
             return 0
         if self._is_being_closed:  # by another thread, or by this one, which a signal handler has interrupted
             return 0
@@ -160,8 +164,6 @@ class Service:
 
     def open(self, spec: RoundSpec | None, shared_name: str) -> HostedTarget:
         """Return a handle of this process."""
-        if self._address.is_foreign:
-            raise InvalidArgumentError("target: this server belongs to the parent process; use its address")
         return HostedTarget(self.rounds, shared_name, spec, self.address)
 
     # Threads

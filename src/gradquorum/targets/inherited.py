@@ -1,0 +1,119 @@
+"""The target of a server's handle in a forked child: it attaches again at its first use, as an unpickled one does.
+
+The child never uses the parent's connections, or its copy of a server's rounds. One that does not use the handle never
+contacts the server.
+"""
+
+from __future__ import annotations
+
+import concurrent.futures
+import contextlib
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar
+
+from numpy.typing import NDArray
+
+from gradquorum.core.errors import ClosedError, GradQuorumError, UnavailableError
+from gradquorum.core.host.control import Operation
+from gradquorum.core.inputs.specs import RoundSpec
+from gradquorum.core.inputs.validation import CheckedGradient
+from gradquorum.core.rounds.records import ApplyOptions, Merged
+from gradquorum.core.system.locks import new_rlock
+from gradquorum.core.values.receipts import ApplyReceipt
+from gradquorum.targets.factory import open_shared
+from gradquorum.targets.interface import AbstractTarget
+
+T = TypeVar("T")
+
+
+class InheritedTarget(AbstractTarget):
+    """A handle of this process on the round of a handle of its parent.
+
+    Guarded by ``_lock``: ``_own`` and ``_is_closed``.
+    """
+
+    is_inheritable = True
+
+    def __init__(self, parents: AbstractTarget, spec: RoundSpec) -> None:
+        self.engine_name, self.address, self.shared_name = parents.engine_name, parents.address, parents.shared_name
+        self._spec = spec
+        self._lock = new_rlock()
+        self._own: AbstractTarget | None = None
+        self._is_closed = False
+        """Whether it was closed before its first use."""
+        if isinstance(parents, InheritedTarget):  # we are a grandchild
+            self._is_closed, parents = parents._is_closed, parents._own or parents._parents
+        self._parents: AbstractTarget = parents
+        """Only asked whether it was closed before the fork, which needs no lock and no connection."""
+
+    def _attached(self) -> AbstractTarget:
+        """Return this process's own handle.
+
+        Raises:
+            ClosedError: this handle or its round has been closed.
+            UnavailableError: the server is gone.
+        """
+        with self._lock:
+            if self._own is None:
+                if self._is_closed or self._parents.closed:
+                    raise ClosedError("this handle has been closed; make a new accumulator or group to go on")
+                try:
+                    self._own = open_shared(self.address, self.shared_name, self._spec, create=False)
+                except ClosedError:
+                    self._is_closed = True  # for good, also if another round gets the name
+                    raise
+            return self._own
+
+    def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
+        return self._attached().apply(gradients, options)
+
+    def apply_plain(self, indices: Any, values: Any, options: ApplyOptions) -> ApplyReceipt | None:
+        return None if self._own is None else self._own.apply_plain(indices, values, options)
+
+    def take(self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]) -> T:
+        return self._attached().take(num_required, timeout, exact, build)
+
+    async def take_async(
+        self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]
+    ) -> T:
+        return await self._attached().take_async(num_required, timeout, exact, build)
+
+    def submit_take(
+        self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]
+    ) -> concurrent.futures.Future[T]:
+        return self._attached().submit_take(num_required, timeout, exact, build)
+
+    def control(self, operation: Operation[T]) -> T:
+        return self._attached().control(operation)
+
+    def wait_published(self, step: int, timeout: float | None) -> int:
+        return self._attached().wait_published(step, timeout)
+
+    def join(self, worker: int | str) -> bool:
+        return self._attached().join(worker)
+
+    def leave(self, worker: int | str) -> None:
+        if self._own is not None:
+            self._own.leave(worker)
+
+    def state(self) -> dict[str, NDArray[Any]]:
+        return self._attached().state()
+
+    def load_state(self, state: Mapping[str, Any]) -> None:
+        self._attached().load_state(state)
+
+    def close(self, for_all: bool) -> int:
+        with self._lock:
+            if for_all:
+                with contextlib.suppress(ClosedError, UnavailableError):  # then it has been closed already
+                    self._attached()
+            self._is_closed = True
+        return 0 if self._own is None else self._own.close(for_all)
+
+    @property
+    def closed(self) -> bool:
+        with contextlib.suppress(GradQuorumError):
+            self._attached()
+        if self._own is None:
+            return self._is_closed or self._parents.closed
+        return self._own.closed
