@@ -1,4 +1,4 @@
-"""TensorFlow 1's conditional accumulators, running on this library's engine.
+"""TensorFlow 1's conditional accumulators and `SyncReplicasOptimizer`, running on this library's engine.
 
 Change ``tf.compat.v1.SparseConditionalAccumulator`` to ``gradquorum.tensorflow.SparseConditionalAccumulator``, and the
 same program accepts ids in any order, repeated or not, in eager mode, in `tf.function` and in a graph with a session.
@@ -21,7 +21,13 @@ from gradquorum.tensorflow.accumulators import (
     ConditionalAccumulatorBase,
     SparseConditionalAccumulator,
 )
+from gradquorum.tensorflow.sync_replicas import SyncReplicasOptimizer
 
-__all__ = ["ConditionalAccumulator", "ConditionalAccumulatorBase", "SparseConditionalAccumulator"]
+__all__ = [
+    "ConditionalAccumulator",
+    "ConditionalAccumulatorBase",
+    "SparseConditionalAccumulator",
+    "SyncReplicasOptimizer",
+]
 
 _set_public_module(__name__, map(globals().get, __all__))
