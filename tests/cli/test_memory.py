@@ -86,12 +86,10 @@ class Killed:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("worker", "words"), [(TooLargeToReceive, "gradquorum: out of memory"), (Killed, "a worker process died")]
-)
-def test_worker_process_without_memory_ends_the_command_in_one_line(worker, words, monkeypatch, capfd):
+@pytest.mark.parametrize("worker", [TooLargeToReceive, Killed])
+def test_worker_process_without_memory_ends_the_command_in_one_line(worker, monkeypatch, capfd):
     monkeypatch.setattr(bench, "_Sender", lambda *_: worker())
-    assert_one_line(capfd, main([*BENCH, "--processes", "1"]), words)
+    assert_one_line(capfd, main([*BENCH, "--processes", "1"]), "a worker process died, perhaps out of memory")
 
 
 @pytest.mark.slow

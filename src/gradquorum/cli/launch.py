@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import importlib.util
-import pickle
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor, Future, ProcessPoolExecutor, ThreadPoolExecutor
 from multiprocessing import active_children
@@ -139,7 +138,7 @@ def _executor(number: int, place: Place) -> contextlib.AbstractContextManager[Ex
 def _process_pool(number: int) -> Iterator[Executor]:
     """Open a pool that leaves no process behind, even if its own threads could not start or have died."""
     try:
-        with _ProcessPool(number, _WorkerContext()) as pool:
+        with ProcessPoolExecutor(number, _WorkerContext()) as pool:
             yield pool
     finally:
         for child in active_children():
@@ -148,25 +147,15 @@ def _process_pool(number: int) -> Iterator[Executor]:
                 child.join()
 
 
-class _ProcessPool(ProcessPoolExecutor):
-    """Unpickles a call inside its task, so that a failure to attach to the round or a table reaches the future."""
-
-    def submit(self, call: Callable[..., Any], /, *arguments: Any, **options: Any) -> Future[Any]:
-        """Start a task and return a future of its result."""
-        return super().submit(_call_pickled, pickle.dumps((call, arguments, options)))
-
-
-def _call_pickled(pickled: bytes) -> Any:
-    return _call(*pickle.loads(pickled))
-
-
 class _WorkerProcess(SpawnProcess):
-    """A process of the pool. If it has no memory to receive its task, it ends quietly and the chief reports it."""
+    """A process of the pool. If it cannot receive its task, it ends quietly, and the chief reports the cause."""
 
     def run(self) -> None:
         try:
             with brief_shortages():
                 super().run()
+        except (gq.ClosedError, gq.UnavailableError):  # another worker has failed, or the server has no thread for it
+            raise SystemExit(1) from None
         except Exception as error:
             if explain_shortage(error) is None:
                 raise
@@ -189,5 +178,5 @@ class _RayExecutor(Executor):
 
 
 def _call(call: Callable[..., Any], arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
-    """Run a call inside a task."""
+    """Run a call inside a Ray task."""
     return call(*arguments, **options)
