@@ -1,0 +1,98 @@
+"""The memory that this process may still use.
+
+Linux refuses no allocation for lack of memory: it hands out page after page and then kills a process. So large
+allocations ask here first.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from collections.abc import Iterator
+from pathlib import PurePosixPath
+
+LARGE_BYTES = 1 << 24
+"""The size from which an allocation is worth the few file reads of `available_bytes`."""
+
+_FILES = {
+    1: ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
+    2: ("memory.max", "memory.current", ""),
+}
+"""By version of cgroups: the file of the limit, that of the usage, and the prefix of the totals in `memory.stat`."""
+_USUAL_MOUNTS = {1: "/sys/fs/cgroup/memory", 2: "/sys/fs/cgroup"}
+
+
+def available_bytes() -> int:
+    """Return how many more bytes this process can write to before the OOM killer acts.
+
+    That is the least of what the machine has available and of what is left below the limits of this process's cgroup
+    and its ancestors (v1 or v2). The page cache counts as available, swap does not. Memory that is allocated and has
+    not been written to yet is not subtracted. What cannot be read sets no limit.
+    """
+    return max(min(_available_on_machine(), *_left_in_cgroups(), 2**63), 0)
+
+
+def _available_on_machine() -> int:
+    found = re.search(r"^MemAvailable:\s*(\d+) kB", _read("/proc/meminfo"), re.MULTILINE)
+    return int(found[1]) * 1024 if found else os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+
+
+def _left_in_cgroups() -> Iterator[int]:
+    for controllers, group in re.findall(r"^\d+:([^:]*):(/.*)$", _read("/proc/self/cgroup"), re.MULTILINE):
+        if not controllers or "memory" in controllers.split(","):
+            version = 1 if controllers else 2
+            for folder in _folders(version, PurePosixPath(group)):
+                yield from _left_in(folder, version)
+
+
+def _folders(version: int, group: PurePosixPath) -> Iterator[PurePosixPath]:
+    """Yield the folders of a cgroup and of its ancestors, as far up as they are mounted."""
+    for root, mount_point in list(_mounts(version)) or [("/", _USUAL_MOUNTS[version])]:
+        if group.is_relative_to(root) and ".." not in group.relative_to(root).parts:
+            below = group.relative_to(root)  # a container mounts its own cgroup, not the machine's root
+            for path in (below, *below.parents):
+                folder = mount_point / path
+                if path == below or _read(folder / "memory.use_hierarchy").strip() != "0":
+                    yield folder
+        elif set(PurePosixPath(root).parts) == {"/", ".."}:  # an ancestor, outside of our cgroup namespace
+            yield PurePosixPath(mount_point)
+
+
+def _mounts(version: int) -> Iterator[tuple[str, str]]:
+    """Yield the cgroup that is mounted, and where, for each mount that can have memory limits."""
+    mount = r"^\S+ \S+ \S+ (\S+) (\S+) .* - (cgroup2?) \S* (\S+)$"
+    for root, mount_point, kind, options in re.findall(mount, _read("/proc/self/mountinfo"), re.MULTILINE):
+        if (version, kind) == (2, "cgroup2") or (version == 1 and "memory" in options.split(",")):
+            yield _unescape(root), _unescape(mount_point)
+
+
+def _unescape(path: str) -> str:
+    return re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), path)
+
+
+def _left_in(folder: PurePosixPath, version: int) -> Iterator[int]:
+    """Yield the bytes that are left below each limit that a cgroup's folder shows."""
+    limit_file, usage_file, total = _FILES[version]
+    limit = _number(folder / limit_file)
+    if limit is None:  # "max", or no such cgroup here
+        return
+    stat = {name: int(size) for name, size in re.findall(r"^(\w+) (\d+)$", _read(folder / "memory.stat"), re.MULTILINE)}
+    # Shared memory is not on these two lists: the kernel cannot drop it.
+    cache = sum(stat.get(total + name, stat.get(name, 0)) for name in ("inactive_file", "active_file"))
+    used = max((_number(folder / usage_file) or 0) - cache, 0)
+    yield limit - used
+    if "hierarchical_memory_limit" in stat:  # v1 tells the limits of ancestors that are not mounted, too
+        yield stat["hierarchical_memory_limit"] - used
+
+
+def _number(path: PurePosixPath) -> int | None:
+    text = _read(path).strip()
+    return int(text) if text.isdecimal() else None
+
+
+def _read(path: str | PurePosixPath) -> str:
+    """Return the text of a file, or an empty one if it cannot be read."""
+    with contextlib.suppress(OSError), open(str(path), errors="surrogateescape") as file:
+        return file.read()
+    return ""
