@@ -148,9 +148,9 @@ def test_foreign_file_is_refused(saved):
 def test_file_of_a_later_version_is_refused_by_its_version(saved):
     path, build = saved
     state = read_checkpoint(path)
-    with_header(state, lambda header: header.update(version=2, news=1))
+    with_header(state, lambda header: header.update(version=3, news=1))
     write_checkpoint(path, state)
-    with pytest.raises(gq.InvalidArgumentError, match="expected version 1, got 2"):
+    with pytest.raises(gq.InvalidArgumentError, match="expected version 1 to 2, got 3"):
         build().load(path)
 
 

@@ -62,14 +62,14 @@ class Server(AbstractServer):
             process applies through `accumulator` and `group` counts, but is never refused for that.
         checkpoint: folder in which to keep rounds, created if necessary; None keeps none. Rounds with a `shared_name`
             then outlive their handles and the server: the next server with this folder continues them, and
-            ``close(for_all=True)`` ends them. Needs the extra ``checkpoint``.
+            ``close(for_all=True)`` ends them.
         checkpoint_every: seconds after which a changed round is saved, in addition to before and after each take. 0
             saves each change before the client gets its answer. ``docs/processes.md`` says what that promises.
 
     Raises:
         InvalidArgumentError: a living server already uses the address or the folder, the folder of the address cannot
             be created, or an argument is invalid.
-        GradQuorumError: this is not Linux, or safetensors is not installed.
+        GradQuorumError: this is not Linux.
 
     Threads:
         All methods may be called from any thread. Each connection has one thread; idle ones cost nothing.

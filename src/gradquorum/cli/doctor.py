@@ -19,7 +19,6 @@ import gradquorum as gq
 from gradquorum.core.engine import available_engines
 
 _EXTRAS = {
-    "checkpoint": ("safetensors", "gradquorum.core.checkpoint.files"),
     "metrics": ("prometheus_client", "gradquorum.metrics"),
     "torch": ("torch", "gradquorum.torch"),
     "jax": ("jax", "gradquorum.jax"),

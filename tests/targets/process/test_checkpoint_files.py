@@ -328,7 +328,7 @@ def test_round_whose_file_cannot_be_removed_stays_open_and_kept(folder, monkeypa
                     acc.close(for_all=True)
             assert not acc.closed
             accept(remote, [0], [1.0])
-            assert files(folder) == ["emb.safetensors"]
+            assert files(folder) == ["emb.journal", "emb.safetensors"]
         assert acc.close(for_all=True) == 4
     assert files(folder) == []
 
@@ -387,16 +387,18 @@ def test_last_save_that_fails_is_raised_by_close_which_closes_all_the_same(folde
         pass
 
 
-def test_missing_safetensors_is_said_at_once(folder, monkeypatch):
+def test_server_needs_no_safetensors_package(folder, monkeypatch):
     monkeypatch.setitem(sys.modules, "safetensors", None)
-    with pytest.raises(gq.GradQuorumError, match="pip install safetensors"):
-        gq.Server(checkpoint=folder)
+    for count in (1, 2):
+        with serving(folder, every=0) as server:
+            assert accept(sparse(server), [0], [1.0]).num_accumulated == count
 
 
 def test_files_are_for_this_user_only(folder):
     folder.mkdir(mode=0o755)
-    with serving(folder) as server:
+    with serving(folder, every=0) as server:
         accept(sparse(server), [0], [1.0])
+        assert {stat.S_IMODE(path.stat().st_mode) for path in folder.iterdir()} == {0o600}
     assert {stat.S_IMODE(path.stat().st_mode) for path in folder.iterdir()} == {0o600}
 
 

@@ -310,6 +310,7 @@ def test_memory_of_applies_that_fail_because_of_a_checkpoint_is_used_again(folde
         held = []
         if why == "disk":
             monkeypatch.setattr(checkpoints, "write_checkpoint", write_checkpoint)
+            monkeypatch.setattr(checkpoints.Journal, "append", write_checkpoint)
         for _ in range(5):
             with pytest.raises(gq.UnavailableError if why == "disk" else gq.InvalidArgumentError):
                 apply(acc, *gradient, worker="a" if why == "disk" else "\ud800")

@@ -18,7 +18,9 @@ from typing import IO, Any
 from numpy.typing import NDArray
 
 from gradquorum.core.checkpoint.container import CHECKSUM, Content, DamageError, dump, load, make_header
-from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.checkpoint.header import version_of
+from gradquorum.core.checkpoint.journal import Link, State, journal_path, read_records, replay
+from gradquorum.core.errors import InvalidArgumentError, ResourceExhaustedError
 
 HALF_WRITTEN = re.compile(r"\.[0-9a-f]{16}\.gradquorum\.tmp")
 """The name of a file that is being written, however long that of the file it will be."""
@@ -75,9 +77,10 @@ def read_arrays(path: str | os.PathLike[str]) -> Content:
 
     Raises:
         InvalidArgumentError: it is damaged, foreign or no regular file. The message names it.
+        ResourceExhaustedError: there is no memory for the arrays.
         OSError: it could not be read.
     """
-    with reading(path) as (file, num_bytes):
+    with _reading(path) as (file, num_bytes):
         content = load(file, num_bytes)
         if CHECKSUM not in content.metadata:
             raise DamageError("it has no checksum")
@@ -85,34 +88,65 @@ def read_arrays(path: str | os.PathLike[str]) -> Content:
 
 
 def write_checkpoint(
-    path: str | os.PathLike[str], state: Mapping[str, NDArray[Any]], *, spec: str | None = None, mode: int = 0o666
+    path: str | os.PathLike[str],
+    state: Mapping[str, NDArray[Any]],
+    *,
+    spec: str | None = None,
+    link: Link | None = None,
+    mode: int = 0o666,
 ) -> None:
-    """Write the state of a round as `write_arrays` does, with the text that `read_spec` is to return."""
-    write_arrays(path, state, {"format": _FORMAT} if spec is None else {"format": _FORMAT, "spec": spec}, mode=mode)
+    """Write the state of a round as `write_arrays` does, with what `read_spec` and `read_linked` are to return."""
+    metadata = {"format": _FORMAT, **({} if spec is None else {"spec": spec}), **(link.to_metadata() if link else {})}
+    write_arrays(path, state, metadata, mode=mode)
 
 
-def read_checkpoint(path: str | os.PathLike[str]) -> dict[str, NDArray[Any]]:
-    """Return the state that a file of any format holds. Raises what `read_arrays` raises."""
-    return _read_round(path).arrays
+def read_checkpoint(path: str | os.PathLike[str]) -> State:
+    """Return the state in a file of any format, with its journal if it has one. Raises what `read_arrays` raises."""
+    return read_linked(path)[0]
+
+
+def read_linked(path: str | os.PathLike[str]) -> tuple[State, Link | None]:
+    """Return what `read_checkpoint` does, and the file's link to its journal."""
+    state, metadata = _read_snapshot(path)
+    link = Link.from_metadata(metadata)
+    if link is None:
+        return state, None
+    journal = journal_path(_as_path(path))
+    try:
+        with _reading(journal) as (file, num_bytes):
+            return replay(state, read_records(file, num_bytes, link)), link
+    except FileNotFoundError as error:
+        raise InvalidArgumentError(
+            f"{_as_path(path)}: expected its journal {journal}, which holds its latest gradients, got no such file: "
+            "the checkpoint is damaged. Copy and move the two together"
+        ) from DamageError(error)
 
 
 def read_spec(path: str | os.PathLike[str]) -> str | None:
     """Return the spec that a file was written with, None if with none. Raises what `read_arrays` raises."""
-    return _read_round(path).metadata.get("spec")
+    return _read_snapshot(path).metadata.get("spec")
 
 
-def _read_round(path: str | os.PathLike[str]) -> Content:
-    with reading(path) as (file, num_bytes):
+def _read_snapshot(path: str | os.PathLike[str]) -> Content:
+    with _reading(path) as (file, num_bytes):
         content = load(file, num_bytes)
         if content.metadata.get("format") != _FORMAT:
             raise DamageError("it is a safetensors file, but not of a round")
-        if CHECKSUM not in content.metadata and not content.metadata.keys() <= {"format", "spec"}:
+        if CHECKSUM not in content.metadata and not _is_format_1(content):
             raise DamageError("it has no checksum")
         return content
 
 
+def _is_format_1(content: Content) -> bool:
+    """Metadata and state must both say so: then no damage in one place lets a later file go unchecked."""
+    try:
+        return content.metadata.keys() <= {"format", "spec"} and version_of(content.arrays) == 1
+    except InvalidArgumentError as error:
+        raise DamageError(error) from error
+
+
 @contextlib.contextmanager
-def reading(path: str | os.PathLike[str]) -> Iterator[tuple[IO[bytes], int]]:
+def _reading(path: str | os.PathLike[str]) -> Iterator[tuple[IO[bytes], int]]:
     """Open a regular file and yield it with its size. Turn a `DamageError` into an error that names the file."""
     where = _as_path(path)
     # Without O_NONBLOCK, opening a pipe would wait for a writer.
@@ -126,6 +160,8 @@ def reading(path: str | os.PathLike[str]) -> Iterator[tuple[IO[bytes], int]]:
             raise InvalidArgumentError(
                 f"{where}: expected a checkpoint of gradquorum, got a damaged or foreign file: {error}"
             ) from error
+        except MemoryError as error:
+            raise ResourceExhaustedError(f"no memory to read the {status.st_size:,} bytes of {where}") from error
 
 
 def sync_folder(folder: str | os.PathLike[str]) -> None:

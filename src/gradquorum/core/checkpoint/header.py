@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from collections.abc import Mapping
+from typing import Annotated, Any, TypeVar
 
 import msgspec
+import numpy as np
 
+from gradquorum.core.checkpoint.spec import SavedSpec
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.rounds.membership import Worker
 
-VERSION = 1
-"""Raised when what is saved changes so that an older release would misread it."""
+HEADER = "header"
+"""The name of the array that holds it."""
+VERSION = 2
+"""Raised when what is saved changes so that an older release would misread it. All earlier ones are read."""
 
 Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 RowShape = Annotated[tuple[Count, ...], msgspec.Meta(max_length=64)] | None
+S = TypeVar("S")
 
 
 class ContributionHeader(msgspec.Struct, forbid_unknown_fields=True):
@@ -47,7 +53,8 @@ class MarksHeader(msgspec.Struct, forbid_unknown_fields=True):
 class Header(msgspec.Struct, forbid_unknown_fields=True):
     """All of a round but the content of its blocks."""
 
-    spec: str
+    spec: SavedSpec | str
+    """Text in version 1."""
     step: Int64
     published_step: Int64
     num_stale: Count
@@ -90,16 +97,34 @@ def to_json(header: Header) -> bytes:
         raise InvalidArgumentError(f"state: expected workers that JSON can hold: {error}") from error
 
 
-def from_json(text: bytes) -> Header:
-    """Return the header that JSON holds.
+def version_of(state: Mapping[str, Any]) -> int:
+    """Return the version of a state's format.
 
     Raises:
-        InvalidArgumentError: it is no header, or one of another version.
+        InvalidArgumentError: it has no header.
     """
+    return _decode(state, _Version).version
+
+
+def header_of(state: Mapping[str, Any]) -> Header:
+    """Return the header of a state.
+
+    Raises:
+        InvalidArgumentError: it has none, or one of a later version.
+    """
+    version = version_of(state)
+    if not 1 <= version <= VERSION:
+        raise InvalidArgumentError(
+            f"state: expected version 1 to {VERSION}, got {version}: load it with the release that saved it"
+        )
+    return _decode(state, Header)
+
+
+def _decode(state: Mapping[str, Any], schema: type[S]) -> S:
+    array = state.get(HEADER) if isinstance(state, Mapping) else None
+    if not isinstance(array, np.ndarray) or array.dtype != np.uint8 or array.ndim != 1:
+        raise InvalidArgumentError(f"state: expected a mapping with {HEADER!r} in uint8, as state_dict() returns it")
     try:
-        version = msgspec.json.decode(text, type=_Version).version
-        if version != VERSION:
-            raise InvalidArgumentError(f"state: expected version {VERSION}, got {version}: it is of another release")
-        return msgspec.json.decode(text, type=Header)
+        return msgspec.json.decode(array.tobytes(), type=schema)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise InvalidArgumentError(f"state: expected the header of a saved round: {error}") from error

@@ -1,6 +1,6 @@
 """Serialization of a round to arrays by name, and back.
 
-``"header"`` is JSON in uint8 (see `header.py`): the format's version, the spec in words, steps, counts,
+``"header"`` is JSON in uint8 (see `header.py`): the format's version, the spec, steps, counts,
 marks, and who offered each gradient. ``"log.3.0.rows"`` and the like are the content of the block of the fourth
 contribution of the open round for the first member (see `engine/records.py`); in the same way there are
 ``"deferred.0.0."``, and ``"undelivered.1.0.0."`` for the first contribution of the second undelivered round. Everything
@@ -26,15 +26,22 @@ from gradquorum.core.checkpoint.checks import (
     check_workers,
     num_gradients_of,
 )
-from gradquorum.core.checkpoint.header import BatchHeader, ContributionHeader, Header, MarksHeader, from_json, to_json
+from gradquorum.core.checkpoint.header import (
+    HEADER,
+    BatchHeader,
+    ContributionHeader,
+    Header,
+    MarksHeader,
+    header_of,
+    to_json,
+)
+from gradquorum.core.checkpoint.spec import check_same, to_saved
 from gradquorum.core.engine.records import DenseParts, SparseParts
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.specs import MAX_BYTES, RoundSpec, SparseSpec
 from gradquorum.core.rounds.dedup import Marks, check_marks
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.records import Batch, Contribution, RowShapes, Snapshot, conflict, merged_row_shapes
-
-_HEADER = "header"
 
 
 def encode(snapshot: Snapshot, spec: RoundSpec, reducers: Sequence[Any]) -> dict[str, NDArray[Any]]:
@@ -49,7 +56,7 @@ def encode(snapshot: Snapshot, spec: RoundSpec, reducers: Sequence[Any]) -> dict
         return [ContributionHeader(c.row_shapes, c.num_gradients, c.worker, c.sequence, c.lag) for c in log]
 
     header = Header(
-        spec=spec.describe(),
+        spec=to_saved(spec),
         step=snapshot.step,
         published_step=snapshot.published_step,
         num_stale=snapshot.num_stale,
@@ -63,7 +70,7 @@ def encode(snapshot: Snapshot, spec: RoundSpec, reducers: Sequence[Any]) -> dict
         marks=[MarksHeader(worker, marks.highest, marks.window) for worker, marks in snapshot.marks.items()],
         members=list(snapshot.members.items()),
     )
-    arrays = {_HEADER: np.frombuffer(to_json(header), np.uint8).copy()}
+    arrays = {HEADER: np.frombuffer(to_json(header), np.uint8).copy()}
     undelivered = [batch.contributions for batch in snapshot.undelivered]
     for prefix, log in _logs(snapshot.log, snapshot.deferred, undelivered):
         for i, contribution in enumerate(log):
@@ -80,9 +87,8 @@ def decode(state: Mapping[str, Any], spec: RoundSpec, reducers: Sequence[Any]) -
         InvalidArgumentError: it is no state, or one of another spec.
         MemoryError: there is no room.
     """
-    header = _header(state)
-    if header.spec != spec.describe():
-        raise InvalidArgumentError(f"state: expected one of {spec.describe()}, got one of {header.spec}")
+    header = header_of(state)
+    check_same(header.spec, spec)
     by_block = _grouped(state)
     undelivered = [batch.log for batch in header.undelivered]
     logs: dict[str, list[Contribution]] = {}
@@ -121,18 +127,11 @@ def _logs(log: Any, deferred: Any, undelivered: Sequence[Any]) -> Iterator[tuple
         yield f"undelivered.{i}", batch
 
 
-def _header(state: Mapping[str, Any]) -> Header:
-    array = state.get(_HEADER) if isinstance(state, Mapping) else None
-    if not isinstance(array, np.ndarray) or array.dtype != np.uint8 or array.ndim != 1:
-        raise InvalidArgumentError(f"state: expected a mapping with {_HEADER!r} in uint8, as state_dict() returns it")
-    return from_json(array.tobytes())
-
-
 def _grouped(state: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     """Return the arrays by block and then by the name of the part."""
     grouped: dict[str, dict[str, Any]] = {}
     for name, array in state.items():
-        if name == _HEADER:
+        if name == HEADER:
             continue
         words = name.split(".") if isinstance(name, str) else []
         length = 4 if words and words[0] == "undelivered" else 3

@@ -25,6 +25,7 @@ from gradquorum.core.rounds.records import (
     Merged,
     NotFinite,
     RowShapeConflict,
+    Snapshot,
 )
 from gradquorum.core.rounds.round import Round
 from gradquorum.core.rounds.waiters import Handle
@@ -262,7 +263,10 @@ class RoundHost:
             ClosedError: the handle is closed.
             ResourceExhaustedError: there is no memory for the copies.
         """
-        snapshot = self.round.snapshot(handle)
+        return self.encode(self.round.snapshot(handle))
+
+    def encode(self, snapshot: Snapshot) -> dict[str, NDArray[Any]]:
+        """Return a snapshot of the round as arrays by name; without memory, raise `ResourceExhaustedError`."""
         try:
             return encode(snapshot, self.spec, self._reducers)
         except MemoryError as error:

@@ -271,6 +271,19 @@ def to_words(staleness: Staleness) -> tuple[str | float | None, ...]:
     return type(policy).__name__, *policy._words
 
 
+def to_settings(policy: AbstractStaleness) -> dict[str, Any]:
+    """Return a policy as checkpoints store it, a function by its name. A new setting is left out at its default."""
+    if not isinstance(policy, Weighted):
+        return {"policy": type(policy).__name__, **({"max_lag": policy.max_lag} if isinstance(policy, Window) else {})}
+    weight, decay, max_lag = policy._words
+    settings = {"weight": weight} if isinstance(weight, str) else {"function": _name_of(weight)}
+    if settings.get("weight") == "exponential":
+        settings["decay"] = decay
+    if max_lag is not None:
+        settings["max_lag"] = max_lag
+    return {"policy": "Weighted", **settings}
+
+
 def from_words(words: Sequence[Any]) -> Staleness:
     """Return the policy of which `to_words` returned these.
 

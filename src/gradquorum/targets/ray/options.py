@@ -26,8 +26,7 @@ class Target:
             ``close(for_all=True)``.
         durability: with None, a round can become void when one of its actors dies. With ``"checkpoint"`` it never is: a
             call that changes the round is answered once the whole round is in a file, which costs as much as it holds.
-        folder: where ``"checkpoint"`` keeps its files; it must be the same folder on all nodes. Needs the extra
-            ``checkpoint``.
+        folder: where ``"checkpoint"`` keeps its files; it must be the same folder on all nodes.
         bounds: None spreads ids by their hash. Ascending ids, one fewer than there are shards, give each shard a range:
             shard i holds the ids from ``bounds[i - 1]`` to below ``bounds[i]``.
 

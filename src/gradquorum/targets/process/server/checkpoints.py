@@ -1,4 +1,4 @@
-"""A server's checkpoint folder, with one file for each round.
+"""A server's checkpoint folder, with a snapshot of each round and perhaps its journal.
 
 ``docs/processes.md`` says when the files are written and what that guarantees.
 """
@@ -9,17 +9,22 @@ import contextlib
 import fcntl
 import logging
 import os
-from collections.abc import Callable, Iterator
+import threading
+from collections.abc import Callable, Container, Iterator
 
-from gradquorum.core.checkpoint.files import HALF_WRITTEN, read_checkpoint, read_spec, write_checkpoint
+from gradquorum.core.checkpoint.container import DamageError
+from gradquorum.core.checkpoint.files import HALF_WRITTEN, read_linked, read_spec, write_checkpoint
+from gradquorum.core.checkpoint.journal import Saved
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError, ResourceExhaustedError
 from gradquorum.core.host.host import RoundHost
 from gradquorum.core.inputs.specs import RoundSpec
+from gradquorum.core.rounds.records import Prefix, Snapshot
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.locks import new_lock
 from gradquorum.targets.checkpoint_folder import file_name, is_same_file, remove_durably, shared_name_of, try_lock
 from gradquorum.targets.interface import PRIVATE
 from gradquorum.targets.process.protocol.codec import from_json, to_json
+from gradquorum.targets.process.server.journal import Journal
 
 _LOCK_NAME = ".gradquorum.lock"
 _MAX_NAME_BYTES = 255
@@ -31,13 +36,16 @@ _logger = logging.getLogger("gradquorum")
 class Checkpoints:
     """The folder of one server, which has it to itself until `close`."""
 
-    def __init__(self, directory: str | os.PathLike[str]) -> None:
+    def __init__(self, directory: str | os.PathLike[str], appenders: Container[int] | None = None) -> None:
+        """Lock a folder.
+
+        Args:
+            directory: made if it is missing.
+            appenders: the identifiers of the threads that save after each apply; None to keep no journals.
+        """
+        self._appenders = appenders
         self._directory = os.path.abspath(os.fsdecode(directory))
         self._pid = os.getpid()
-        try:
-            import safetensors  # noqa: F401 - fail now rather than at the first save
-        except ImportError as error:
-            raise GradQuorumError("checkpoint: needs safetensors: pip install safetensors") from error
         try:
             os.makedirs(self._directory, mode=0o700, exist_ok=True)
             # Not the directory itself: any user who can read that could lock it.
@@ -75,7 +83,7 @@ class Checkpoints:
                 f"shared_name: expected one that makes a file name of at most {_MAX_NAME_BYTES} bytes, as this server "
                 f"keeps checkpoints, got one of {len(name)}"
             )
-        return RoundFile(os.path.join(self._directory, name), self._check_there)
+        return RoundFile(os.path.join(self._directory, name), self._check_there, self._appenders)
 
     def _check_there(self) -> None:
         """Refuse to go on in a folder that is not the one we have locked: another server may have that.
@@ -91,7 +99,7 @@ class Checkpoints:
         for name in sorted(os.listdir(self._directory)):
             shared_name = shared_name_of(name)
             if shared_name is not None and not shared_name.startswith(PRIVATE):
-                yield shared_name, RoundFile(os.path.join(self._directory, name), self._check_there)
+                yield shared_name, RoundFile(os.path.join(self._directory, name), self._check_there, self._appenders)
 
     def refresh(self) -> None:
         """Touch the lock file, so that cleaners of temporary folders leave it alone: saves fail without it."""
@@ -108,13 +116,17 @@ class Checkpoints:
 
 
 class RoundFile:
-    """The file of one round.
+    """The snapshot of one round, with its journal.
 
-    Guarded by ``_lock``: all that is assigned outside `__init__`, and the file.
+    Guarded by ``_lock``: all that is assigned outside `__init__`, and the files. ``_saved`` may be read without it.
     """
 
-    def __init__(self, path: str, check_folder: Callable[[], None]) -> None:
+    def __init__(self, path: str, check_folder: Callable[[], None], appenders: Container[int] | None) -> None:
         self.path = path
+        self._appenders = appenders
+        self._journal = Journal(path)
+        self._saved: Saved | None = None
+        """A summary of what the files hold; None if the next save has to write a snapshot."""
         self._check_folder = check_folder
         self._lock = new_lock()
         self._version = -1
@@ -126,6 +138,11 @@ class RoundFile:
     def exists(self) -> bool:
         """Whether a round of that name has been saved."""
         return os.path.lexists(self.path)
+
+    @property
+    def has_journal(self) -> bool:
+        """Whether the snapshot is continued by a journal."""
+        return self._journal.link is not None
 
     def spec(self) -> RoundSpec:
         """Return the spec of the round.
@@ -148,7 +165,8 @@ class RoundFile:
             GradQuorumError: it cannot be read.
         """
         with self._lock, self._reading():
-            host.load_state(own_handle, read_checkpoint(self.path), rejoin=True)
+            state, self._journal.link = read_linked(self.path)
+            host.load_state(own_handle, state, rejoin=True)
             self._version = host.round.version
         if host.round.num_undelivered:
             _logger.warning(
@@ -163,9 +181,12 @@ class RoundFile:
         try:
             yield
         except InvalidArgumentError as error:
+            is_damaged = isinstance(error.__cause__, DamageError)
+            cure = "Put an intact copy in its place" if is_damaged else "Use the spec it was saved with"
+            files = "the file and its journal" if os.path.lexists(self._journal.path) else "the file"
             raise InvalidArgumentError(
-                f"the checkpoint {self.path} does not fit, and has not been changed. Use the spec it was saved with, "
-                f"or move the file away: {error}"
+                f"the checkpoint {self.path} does not fit, and has not been changed. {cure}, or move {files} away: "
+                f"{error}"
             ) from error
         except OSError as error:
             raise GradQuorumError(f"the checkpoint {self.path} cannot be read: {error}") from error
@@ -176,16 +197,53 @@ class RoundFile:
         """Save the round if it has changed. Of several threads one writes for all.
 
         Raises:
-            OSError: it could not be written. The file is as it was.
-            GradQuorumError: there is no memory, or a worker's name cannot be written. The file is as it was.
+            OSError: it could not be written. The files hold all that they held.
+            GradQuorumError: there is no memory, or the format cannot hold the round. The files are as they were.
         """
         with self._lock:
             version = host.round.version  # what changes from here on is saved the next time, perhaps twice
             if version != self._version and not self._is_over:
-                state = host.state(own_handle)  # first: after the server's end this raises ClosedError
-                self._check_folder()
-                write_checkpoint(self.path, state, spec=to_json(host.spec), mode=0o600)
+                snapshot, serial = _snapshot(host, own_handle)  # first: after the server's end this raises ClosedError
+                try:
+                    self._check_folder()
+                    if self._appenders is None:
+                        self._write_alone(host, snapshot)
+                    else:
+                        self._write_with_journal(host, snapshot, serial)
+                except BaseException:
+                    self._saved = None
+                    raise
                 self._version = version
+
+    def fold_journal(self, host: RoundHost, own_handle: Handle) -> None:
+        """Replace a snapshot and its journal by one file. Raises what `save` raises."""
+        with self._lock:
+            if self.has_journal and not self._is_over:
+                snapshot = host.round.snapshot(own_handle)
+                self._check_folder()
+                self._write_alone(host, snapshot)
+
+    def num_mergeable(self, prefix: Prefix) -> int:
+        """Return how many contributions this thread may merge now; it is about to append the others."""
+        saved = self._saved
+        if saved is None or saved.serials[-1] != prefix.serial or threading.get_ident() not in (self._appenders or ()):
+            return len(prefix.contributions)
+        return saved.num_covered(prefix.contributions)
+
+    def _write_alone(self, host: RoundHost, snapshot: Snapshot) -> None:
+        self._saved = None
+        write_checkpoint(self.path, host.encode(snapshot), spec=to_json(host.spec), mode=0o600)
+        self._journal.remove()
+
+    def _write_with_journal(self, host: RoundHost, snapshot: Snapshot, serial: int) -> None:
+        saved, now = self._saved, Saved.of(snapshot, serial)
+        changes = None if saved is None else saved.changes(snapshot, serial)
+        if changes is None or not self._journal.has_room(host.round.held_bytes):
+            with self._journal.new_generation() as link:
+                write_checkpoint(self.path, host.encode(snapshot), spec=to_json(host.spec), link=link, mode=0o600)
+        elif now != saved:  # the version also counts merges and closed handles
+            self._journal.append(host.encode(changes))
+        self._saved = now
 
     def remove(self) -> None:
         """Remove the file because the round is over. Waits for a save in progress.
@@ -198,12 +256,23 @@ class RoundFile:
                 return
             try:
                 self._check_folder()
-                remove_durably(self.path)
+                with contextlib.suppress(FileNotFoundError):
+                    remove_durably(self.path)
+                self._journal.remove()
             except FileNotFoundError:
-                pass  # perhaps with our folder
+                pass  # it has gone with our folder
             except OSError as error:
-                self._version = -1  # the next save writes it anew, if it is gone already
+                self._version, self._saved = -1, None  # the next save writes it anew, if it is gone already
                 raise GradQuorumError(
                     f"the checkpoint {self.path} cannot be removed, and so its round is not closed: {error}"
                 ) from error
             self._is_over = True
+
+
+def _snapshot(host: RoundHost, own_handle: Handle) -> tuple[Snapshot, int]:
+    """Return a snapshot, and the serial of its open round."""
+    while True:
+        serial = host.round.serial
+        snapshot = host.round.snapshot(own_handle)
+        if serial == host.round.serial:
+            return snapshot, serial

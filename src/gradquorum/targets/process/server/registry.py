@@ -26,6 +26,7 @@ from gradquorum.targets.leases import LeaseTable
 from gradquorum.targets.local import LocalTarget
 from gradquorum.targets.process.protocol.reentrancy import is_inside, log_discarded
 from gradquorum.targets.process.server.checkpoints import Checkpoints, RoundFile
+from gradquorum.targets.process.server.journal import JournalCompactor
 
 _FAILURE_SECONDS = 60.0
 """Interval between log lines about a round that still cannot be saved."""
@@ -47,7 +48,11 @@ class HostedRound:
         """The checkpoint file, if any. With one, the round outlives its handles and the server."""
         cores = len(os.sched_getaffinity(0))
         reducers = make_reducers(spec, num_threads=max(cores // 2, 1))  # the other cores are the workers'
-        self.host = RoundHost(spec, compactor=Compactor(spec, reducers, merges_late=True))
+        if file is None:
+            self._compactor = Compactor(spec, reducers, merges_late=True)
+        else:
+            self._compactor = JournalCompactor(spec, reducers, file.num_mergeable)
+        self.host = RoundHost(spec, compactor=self._compactor)
         self.round = self.host.round
         self.members = tuple(spec.members.values())
         self.names = tuple(spec.members)
@@ -74,6 +79,12 @@ class HostedRound:
 
         if file is not None and file.exists:
             file.restore(self.host, own_handle)
+            self._merge_journaled(file)
+
+    def _merge_journaled(self, file: RoundFile) -> None:
+        """Compact the gradients that were kept single for the journal's sake."""
+        if file.has_journal:
+            self._compactor.look(self.round)
 
     def read_worker(self, encoded: bytes) -> Worker:
         """Decode a worker's name. A round with checkpoints refuses a name that they cannot hold."""
@@ -96,7 +107,18 @@ class HostedRound:
             raise
         except Exception as error:  # whatever it is, the round is as good as before
             raise GradQuorumError(f"the round {self.shared_name!r} could not be saved: {error}") from error
+        self._merge_journaled(self.file)
         return True
+
+    def save_last(self) -> bool:
+        """Save the round as `save` does, and leave it in one file if the disk has room for that."""
+        is_saved = self.save()
+        if self.file is not None:
+            try:
+                self.file.fold_journal(self.host, self.own_handle)
+            except (GradQuorumError, OSError, MemoryError) as error:
+                _logger.warning("the round %r is saved, but keeps its journal: %s", self.shared_name, error)
+        return is_saved
 
     def try_to_save(self) -> bool:
         """Save the round; on failure return False and log the error, at most once a minute."""
@@ -290,7 +312,7 @@ class RoundRegistry:
         count, error = 0, None
         for name, hosted in list(self._rounds.items()):
             try:
-                is_saved = hosted.save()
+                is_saved = hosted.save_last()
             except ClosedError:  # closed meanwhile: nothing is left to save
                 is_saved = False
             except GradQuorumError as reason:

@@ -71,7 +71,8 @@ class Service:
         self._threads: set[int] = set()
         """Identifiers of the server's threads. `add` and `discard` need no lock."""
         self._is_being_closed = False
-        self._checkpoints = None if checkpoint is None else Checkpoints(checkpoint)
+        appenders = self._threads if checkpoint_every == 0 else None
+        self._checkpoints = None if checkpoint is None else Checkpoints(checkpoint, appenders)
         try:
             self.rounds = RoundRegistry(self._checkpoints)
             self.sessions = SessionTable(self.rounds)

@@ -67,7 +67,7 @@ class CheckpointFile:
         if not os.path.lexists(self._path):
             return None
         state = read_checkpoint(self._path)
-        if _DELIVERED not in state:
+        if _DELIVERED not in state or state[_DELIVERED].nbytes % _RECORD.itemsize:
             raise InvalidArgumentError(f"{self._path}: expected a round that was kept on Ray; move the file away")
         records = state.pop(_DELIVERED).view(_RECORD)
         return state, [(bytes(record["session"]), int(record["number"])) for record in records]

@@ -1,0 +1,159 @@
+"""The journal of a checkpoint: records of what a round has gained since its snapshot was written.
+
+A record is a length in 8 bytes, the CRC-32 of those in 4, and that many bytes as `container.py` writes them. It holds
+a state like any other, but with only the new gradients and the entries of workers that have changed.
+"""
+
+from __future__ import annotations
+
+import io
+import logging
+import struct
+import zlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import IO, Any, NamedTuple, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gradquorum.core.checkpoint.checks import num_gradients_of
+from gradquorum.core.checkpoint.container import CHECKSUM, DamageError, dump, load, make_header
+from gradquorum.core.checkpoint.header import HEADER, header_of, to_json
+from gradquorum.core.rounds.membership import Worker
+from gradquorum.core.rounds.records import Contribution, Snapshot
+
+_FRAME = struct.Struct("<QI")
+
+State = dict[str, NDArray[Any]]
+V = TypeVar("V")
+
+_logger = logging.getLogger("gradquorum")
+
+
+class Link(NamedTuple):
+    """Ties the records of a journal to their snapshot. The metadata of both has it."""
+
+    journal: str
+    """Random; the same for all snapshots that follow each other with one journal."""
+    generation: int
+    """Counts those snapshots."""
+
+    def to_metadata(self) -> dict[str, str]:
+        """Return it as metadata."""
+        return {"journal": self.journal, "generation": str(self.generation)}
+
+    @classmethod
+    def from_metadata(cls, metadata: Mapping[str, str]) -> Link | None:
+        """Return the link in metadata, None if there is none."""
+        generation = metadata.get("generation", "")
+        return cls(metadata["journal"], int(generation)) if "journal" in metadata and generation.isdecimal() else None
+
+
+def journal_path(path: str) -> str:
+    """Return the path of a snapshot's journal."""
+    return path.removesuffix(".safetensors") + ".journal"
+
+
+class Saved(NamedTuple):
+    """A summary of a snapshot that is on disk, from which to tell what is new. It keeps no gradient alive."""
+
+    serials: tuple[int, ...]
+    """Of the undelivered rounds and the open one. While they stay the same, gradients are only ever added."""
+    num_deferred: int
+    rest: Snapshot
+
+    @classmethod
+    def of(cls, snapshot: Snapshot, serial: int) -> Saved:
+        """Summarize a snapshot, whose open round has that serial."""
+        serials = (*(batch.serial for batch in snapshot.undelivered), serial)
+        return cls(serials, len(snapshot.deferred), snapshot._replace(log=[], deferred=(), undelivered=[]))
+
+    def num_covered(self, log: Sequence[Contribution]) -> int:
+        """Return how many contributions at the start of the open round's log hold only gradients that are on disk."""
+        num_merged = log[0].num_gradients - 1 if log else 0  # only the first can be a merged prefix
+        return max(self.rest.num_gradients - num_merged, 0)
+
+    def changes(self, snapshot: Snapshot, serial: int) -> Snapshot | None:
+        """Return what a later snapshot adds, or None if a record cannot express the difference."""
+        before, log = self.rest, snapshot.log[self.num_covered(snapshot.log) :]
+        are_single = len(log) == num_gradients_of(log) == snapshot.num_gradients - before.num_gradients
+        if not are_single or Saved.of(snapshot, serial).serials != self.serials:
+            return None
+        return snapshot._replace(
+            log=log,
+            deferred=snapshot.deferred[self.num_deferred :],
+            undelivered=[],
+            accepted=_changed(before.accepted, snapshot.accepted),
+            marks=_changed(before.marks, snapshot.marks),
+            members=_changed(before.members, snapshot.members),
+        )
+
+
+def _changed(before: Mapping[Worker, V], after: Mapping[Worker, V]) -> dict[Worker, V]:
+    return {worker: value for worker, value in after.items() if before.get(worker) != value}
+
+
+def make_record(changes: State, link: Link, number: int) -> bytes:
+    """Return a record of encoded changes. The records of a generation are numbered from 0."""
+    body = io.BytesIO()
+    dump(body, make_header(changes, {**link.to_metadata(), "record": str(number)}), changes)
+    return _frame(body.seek(0, io.SEEK_END)) + body.getvalue()
+
+
+def _frame(length: int) -> bytes:
+    return _FRAME.pack(length, zlib.crc32(length.to_bytes(8, "little")))
+
+
+def read_records(file: IO[bytes], num_bytes: int, link: Link) -> Iterator[State]:
+    """Yield the records that follow a snapshot. A last one that is shorter than its length is torn, and left out.
+
+    Raises:
+        DamageError: anything else is wrong.
+    """
+    number = 0
+    while (start := file.tell()) + _FRAME.size <= num_bytes:
+        frame = file.read(_FRAME.size)
+        length = int.from_bytes(frame[:8], "little")
+        if frame != _frame(length):
+            raise DamageError(f"the length of the record at byte {start} does not match its checksum")
+        if start + _FRAME.size + length > num_bytes:
+            break
+        try:
+            changes, metadata = load(file, length)
+        except DamageError as error:
+            raise DamageError(f"the record at byte {start}: {error}") from error
+        found = Link.from_metadata(metadata)
+        if CHECKSUM not in metadata or found is None:
+            raise DamageError(f"the record at byte {start} has no checksum, or names no snapshot")
+        if found.journal == link.journal and found.generation < link.generation and not number:
+            continue  # the snapshot contains it: the server ended before it emptied the journal
+        if found != link or metadata.get("record") != str(number):
+            raise DamageError(f"the record at byte {start} is out of order, or belongs to another snapshot")
+        number += 1
+        yield changes
+    if start < num_bytes:
+        _logger.warning("%s ends in %d bytes of a record that was cut off; it is dropped", file.name, num_bytes - start)
+
+
+def replay(state: State, records: Iterable[State]) -> State:
+    """Return a state with the changes of its records. Whether they fit it is checked when that is decoded."""
+    header, result = header_of(state), dict(state)
+    accepted, members = dict(header.accepted), dict(header.members)
+    marks = {one.worker: one for one in header.marks}
+    for record in records:
+        offsets = {"log": len(header.log), "deferred": len(header.deferred)}
+        try:
+            changes = header_of(record)
+            for name in record.keys() - {HEADER}:
+                log, index, part = name.split(".", 2)
+                result[f"{log}.{offsets[log] + int(index)}.{part}"] = record[name]
+        except (KeyError, ValueError) as error:
+            raise DamageError(f"a record holds no changes of a round: {error}") from error
+        header.log += changes.log
+        header.deferred += changes.deferred
+        header.step, header.published_step, header.num_stale = changes.step, changes.published_step, changes.num_stale
+        accepted.update(changes.accepted)
+        members.update(changes.members)
+        marks.update((one.worker, one) for one in changes.marks)
+    header.accepted, header.members, header.marks = list(accepted.items()), list(members.items()), list(marks.values())
+    return {**result, HEADER: np.frombuffer(to_json(header), np.uint8)}

@@ -1,0 +1,102 @@
+"""The spec of a round as a checkpoint stores it. Its field names are file format.
+
+An option or a setting that has its default is left out. So one that is added later changes no stored spec.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.inputs.specs import Options, RoundSpec, SparseSpec
+from gradquorum.core.inputs.staleness import AbstractStaleness, to_settings
+
+_CHANGE_ONLY_SPEED = ("engine", "num_threads")
+_FORMAT_1_OPTIONS = {
+    "order": "arrival",
+    "compact": True,
+    "accumulate_dtype": None,
+    "on_nonfinite": "keep",
+    "expected_workers": None,
+    "max_per_worker": None,
+    "max_bytes": None,
+    "on_full": "raise",
+    "staleness": "strict",
+}
+"""The options that format 1 spells out, in its order, with their defaults. Never changes."""
+
+
+class SavedMember(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
+    """A member of a round."""
+
+    name: str
+    sparse: bool
+    dtype: str
+    shape: tuple[int | None, ...] = ()
+    reduction_type: str = "MEAN"
+
+
+class SavedSpec(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
+    """All of a spec that changes results."""
+
+    kind: str
+    members: list[SavedMember]
+    options: dict[str, Any] = {}
+
+
+def to_saved(spec: RoundSpec) -> SavedSpec:
+    """Return a spec as data."""
+    members = [
+        SavedMember(name, isinstance(member, SparseSpec), member.dtype.name, member.shape, member.reduction_type)
+        for name, member in spec.members.items()
+    ]
+    options = {name: _plain(value) for name, value in spec.options._asdict().items() if name not in _CHANGE_ONLY_SPEED}
+    changed = {name: value for name, value in options.items() if value != _plain(Options._field_defaults[name])}
+    return SavedSpec(spec.kind, members, changed)
+
+
+def check_same(saved: SavedSpec | str, spec: RoundSpec) -> None:
+    """Refuse a stored spec, which is text in format 1, unless it is that of the round.
+
+    Raises:
+        InvalidArgumentError: it is another.
+    """
+    ours = to_saved(spec)
+    if saved != (_as_text(ours) if isinstance(saved, str) else ours):
+        got = saved if isinstance(saved, str) else _as_text(saved)
+        raise InvalidArgumentError(f"state: expected one of {_as_text(ours)}, got one of {got}")
+
+
+def _plain(option: Any) -> Any:
+    if isinstance(option, AbstractStaleness):
+        return to_settings(option)
+    return option.name if isinstance(option, np.dtype) else option
+
+
+def _as_text(spec: SavedSpec) -> str:
+    """Return the text that format 1 stores. It must not follow changes to the reprs that it once came from."""
+    parts = [
+        f"{member.name}{': ' if member.name else ''}{'SparseSpec' if member.sparse else 'DenseSpec'}"
+        f"({member.dtype}, shape={member.shape or None}, {member.reduction_type})"
+        for member in spec.members
+    ]
+    for name, value in {**_FORMAT_1_OPTIONS, **spec.options}.items():
+        if isinstance(value, dict):
+            parts.append(f"{name}={_policy_as_text(value)}")
+        else:
+            parts.append(f"{name}={value}" if name == "accumulate_dtype" else f"{name}={value!r}")
+    return f"{spec.kind}({', '.join(parts)})"
+
+
+def _policy_as_text(settings: dict[str, Any]) -> str:
+    policy = settings.get("policy")
+    unnamed = {"function": "{}", "weight": "{!r}"} if policy == "Weighted" else {"max_lag": "{}"}
+    parts = [
+        unnamed[name].format(value) if name in unnamed else f"{name}={value}"
+        for name, value in settings.items()
+        if name != "policy"
+    ]
+    return f"{policy}({', '.join(parts)})"

@@ -1,0 +1,106 @@
+"""Writing the journal of a round, for a server that saves before each receipt.
+
+A snapshot that names a journal is never on disk without it, and the journal is emptied only once a newer snapshot is.
+Nothing is appended after a failure or a restart until a new snapshot is written, so only the last record can be torn.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from gradquorum.core.checkpoint.files import sync_folder
+from gradquorum.core.checkpoint.journal import Link, State, journal_path, make_record
+from gradquorum.core.host.compaction import Compactor
+from gradquorum.core.inputs.specs import RoundSpec
+from gradquorum.core.rounds.records import Contribution, Prefix
+
+_SPARE_BYTES = 32 << 20
+"""A journal may have this size on top of twice that of its round. That bounds the disk and the time of a restart."""
+
+
+class Journal:
+    """The journal beside one snapshot. Guarded by the lock of its `RoundFile`."""
+
+    def __init__(self, snapshot_path: str) -> None:
+        self.path = journal_path(snapshot_path)
+        self.link: Link | None = None
+        """The newest link that the snapshot on disk may have; None if that needs no journal."""
+        self._snapshot_path = snapshot_path
+        self._snapshot_bytes = self._num_bytes = self._num_records = 0
+
+    @contextlib.contextmanager
+    def new_generation(self) -> Iterator[Link]:
+        """Yield the link for a new snapshot, and empty the journal once that has been written."""
+        folder = os.path.dirname(self.path)
+        is_new = self.link is None or not os.path.lexists(self.path)
+        with self._opened(os.O_CREAT) as descriptor:
+            if is_new:
+                _empty(descriptor)  # it may be left from an earlier round of this name
+                sync_folder(folder)
+            journal, generation = self.link or (secrets.token_hex(8), 0)
+            self.link = Link(journal, generation + 1)
+            yield self.link
+            sync_folder(folder)
+            _empty(descriptor)
+        self._snapshot_bytes, self._num_bytes, self._num_records = os.path.getsize(self._snapshot_path), 0, 0
+
+    def has_room(self, round_bytes: int) -> bool:
+        """Return whether to append: the journal has not outgrown its round, and both files are as they were left."""
+        try:
+            sizes = os.path.getsize(self._snapshot_path), os.path.getsize(self.path)
+        except FileNotFoundError:
+            return False
+        limit = 2 * (self._snapshot_bytes + round_bytes) + _SPARE_BYTES
+        return sizes == (self._snapshot_bytes, self._num_bytes) and self._num_bytes < limit
+
+    def append(self, changes: State) -> None:
+        """Append a record and wait for the disk."""
+        assert self.link is not None
+        record = make_record(changes, self.link, self._num_records)
+        with self._opened(os.O_APPEND) as descriptor:
+            rest = memoryview(record)
+            while rest:
+                rest = rest[os.write(descriptor, rest) :]
+            os.fsync(descriptor)
+        self._num_bytes += len(record)
+        self._num_records += 1
+
+    def remove(self) -> None:
+        """Remove the journal, now that its snapshot is gone or replaced by one that needs none."""
+        self.link = None
+        with contextlib.suppress(OSError):  # one that no snapshot names does no harm
+            if os.path.lexists(self.path):
+                sync_folder(os.path.dirname(self.path))
+                os.unlink(self.path)
+
+    @contextlib.contextmanager
+    def _opened(self, flags: int) -> Iterator[int]:
+        descriptor = os.open(self.path, flags | os.O_WRONLY | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
+        try:
+            yield descriptor
+        finally:
+            os.close(descriptor)
+
+
+def _empty(descriptor: int) -> None:
+    if os.fstat(descriptor).st_size:
+        os.ftruncate(descriptor, 0)
+        os.fsync(descriptor)
+
+
+class JournalCompactor(Compactor):
+    """Leaves gradients out of a routine merge until they are in the journal: once merged, they cannot be appended."""
+
+    def __init__(self, spec: RoundSpec, reducers: Sequence[Any], num_mergeable: Callable[[Prefix], int]) -> None:
+        super().__init__(spec, reducers, merges_late=True)
+        self._num_mergeable = num_mergeable
+
+    def _merged_prefix(self, prefix: Prefix, growth: float | None) -> tuple[Contribution | None, float]:
+        if growth is None:  # else an apply needs the room now
+            del prefix.contributions[self._num_mergeable(prefix) :]
+            prefix.num_bytes = sum(contribution.num_bytes for contribution in prefix.contributions)
+        return super()._merged_prefix(prefix, growth) if len(prefix.contributions) > 1 else (None, 0.0)
