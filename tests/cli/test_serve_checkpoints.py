@@ -11,8 +11,6 @@ from tests.support import STRICT_PYTHON, TIMEOUT, accept
 
 pytestmark = pytest.mark.slow
 
-pytest.importorskip("safetensors")
-
 
 def start_command(address, *arguments):
     command = [*STRICT_PYTHON, "-m", "gradquorum", "serve", "--address", str(address), *arguments]

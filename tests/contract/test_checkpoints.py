@@ -26,8 +26,6 @@ from tests.support import (
     wait_until,
 )
 
-pytest.importorskip("safetensors")
-
 DTYPES = ["float16", "bfloat16", "float32", "float64", "complex64", "complex128", "int32", "int64"]
 
 

@@ -9,8 +9,6 @@ import gradquorum as gq
 from tests.support import TIMEOUT, GatedMerges, accept, apply, assert_rows, available_engines, cut_off, wait_until
 from tests.targets.process.keeping import files, serving, sparse
 
-pytest.importorskip("safetensors")
-
 DUPLICATE = gq.ApplyStatus.DUPLICATE
 
 

@@ -16,8 +16,6 @@ from tests.targets.process import children
 from tests.targets.process.keeping import after_a_crash_now, copied, files, serving, sparse
 from tests.targets.process.running import exit_code, kill, start
 
-pytest.importorskip("safetensors")
-
 DUPLICATE = gq.ApplyStatus.DUPLICATE
 
 

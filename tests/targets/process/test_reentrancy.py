@@ -113,7 +113,6 @@ def test_close_of_a_hosted_handle_within_a_call_on_its_round_does_not_wait_for_o
 
 
 def test_close_of_a_hosted_handle_within_a_save_of_its_round_does_not_wait_for_that_save(folder, monkeypatch):
-    pytest.importorskip("safetensors")
     write, close, saving = checkpoints.write_checkpoint, RoundRegistry.close, []
 
     def write_and_close(*arguments, **options):

@@ -15,7 +15,6 @@ from tests.support import TIMEOUT, wait_until
 from tests.targets.process import chaos, restarts
 from tests.targets.process.running import exit_code, kill, start
 
-pytest.importorskip("safetensors")
 pytestmark = pytest.mark.timeout(300)
 
 NUM_RESTARTS = 10

@@ -1,0 +1,162 @@
+"""Stored data of each format keeps opening, whole. The files in `formats` are never changed.
+
+They hold the rounds of `samples.fill`: as `save` wrote them, as a server with ``checkpoint_every=0`` left them when it
+was cut off, and as Ray keeps them. The other files of format 1 are in the record of release 0.1.0.
+"""
+
+import json
+import math
+import shutil
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import gradquorum as gq
+from gradquorum.core.checkpoint.files import read_checkpoint
+from gradquorum.core.inputs.specs import AbstractSpec, Options
+from gradquorum.ray import Target
+from gradquorum.targets.ray.coordinator.checkpoints import CheckpointFile
+from tests.released import samples
+from tests.support import unchanged
+
+HERE = Path(__file__).parent
+FORMATS = HERE / "formats"
+EXPECTED = json.loads((HERE / "0.1.0" / "rounds.json").read_text())
+FILES = {1: HERE / "0.1.0" / "files", 2: FORMATS / "2" / "files"}
+ON_RAY = ["sparse", "deferring-group"]
+
+
+@pytest.mark.parametrize("name", EXPECTED)
+def test_file_of_format_2_delivers_the_same_bits(name, engine):
+    with samples.make(name, engine=engine) as acc:
+        acc.load(FILES[2] / f"{name}.safetensors")
+        assert samples.drain(acc) == EXPECTED[name]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="servers need Linux")
+def test_folder_with_journals_delivers_the_same_bits(tmp_path):
+    folder = shutil.copytree(FORMATS / "2" / "server", tmp_path / "rounds")
+    assert all((folder / f"{name}.journal").stat().st_size for name in EXPECTED)
+    with gq.Server(checkpoint=folder) as server:
+        for name, expected in EXPECTED.items():
+            with gq.attach(name, server) as acc:
+                assert samples.drain(acc) == expected, name
+
+
+@pytest.mark.parametrize("version", FILES)
+@pytest.mark.parametrize("name", ON_RAY)
+def test_file_of_ray_has_its_round_and_its_delivered_takes(tmp_path, version, name):
+    file = CheckpointFile(str(shutil.copytree(FORMATS / str(version) / "ray", tmp_path / "rounds")), name)
+    state, delivered = file.load(0)
+    file.remove()
+    assert delivered == [(b"0123456789abcdef", 7)]
+    with samples.make(name) as acc:
+        acc.load_state_dict(state)
+        assert samples.drain(acc) == EXPECTED[name]
+
+
+@pytest.mark.ray
+@pytest.mark.parametrize("version", FILES)
+def test_ray_goes_on_from_a_file(ray_cluster, tmp_path, version):
+    name = ON_RAY[version - 1]
+    folder = shutil.copytree(FORMATS / str(version) / "ray", tmp_path / "rounds")
+    acc = samples.make(name, shared_name=name, target=Target(1, durability="checkpoint", folder=folder))
+    assert samples.drain(acc) == EXPECTED[name]
+    acc.close(for_all=True)
+
+
+@pytest.mark.ray
+def test_ray_refuses_a_damaged_file_and_keeps_it(ray_cluster, tmp_path):
+    damaged = (FORMATS / "2" / "ray" / "sparse.safetensors").read_bytes().replace(b'"step":4', b'"step":5')
+    path = tmp_path / "damaged.safetensors"
+    path.write_bytes(damaged)
+    with pytest.raises(gq.InvalidArgumentError, match=r"damaged\.safetensors: .*damaged"):
+        samples.make("sparse", shared_name="damaged", target=Target(1, durability="checkpoint", folder=tmp_path))
+    assert path.read_bytes() == damaged
+
+
+@pytest.mark.parametrize("stride", [23, pytest.param(1, marks=pytest.mark.slow)])
+def test_any_flipped_bit_of_a_saved_round_is_refused_as_damage(tmp_path, stride):
+    whole, path = (FILES[2] / "dense.safetensors").read_bytes(), tmp_path / "round"
+    with samples.make("dense") as acc, unchanged(acc):
+        for bit in range(0, 8 * len(whole), stride):
+            path.write_bytes((int.from_bytes(whole) ^ 1 << bit).to_bytes(len(whole)))
+            with pytest.raises(gq.InvalidArgumentError, match=r"round: .*damaged"):
+                acc.load(path)
+            path.unlink()
+
+
+def test_file_that_has_lost_its_checksum_does_not_pass_for_format_1(tmp_path):
+    whole = (FILES[2] / "dense.safetensors").read_bytes()
+    start = whole.index(b'"crc32"')
+    (tmp_path / "round").write_bytes(whole[:start] + b" " * 19 + whole[start + 19 :])
+    with pytest.raises(gq.InvalidArgumentError, match="it has no checksum"):
+        read_checkpoint(tmp_path / "round")
+
+
+def add_option(monkeypatch, value):
+    """Let all rounds have an option whose default is 5, and print their specs in another way."""
+    as_dict = Options._asdict
+    monkeypatch.setattr(Options, "_fields", (*Options._fields, "new"))
+    monkeypatch.setattr(Options, "new", value, raising=False)
+    monkeypatch.setattr(Options, "_asdict", lambda self: {**as_dict(self), "new": value})
+    monkeypatch.setitem(Options._field_defaults, "new", 5)
+    monkeypatch.setattr(AbstractSpec, "describe", lambda self: "reworded")
+    monkeypatch.setattr(gq.Defer, "__repr__", lambda self: "reworded")
+
+
+@pytest.mark.parametrize("version", FILES)
+@pytest.mark.parametrize("name", EXPECTED)
+def test_option_that_is_added_later_refuses_no_file(monkeypatch, version, name):
+    with samples.make(name) as acc:
+        add_option(monkeypatch, 5)
+        acc.load(FILES[version] / f"{name}.safetensors")
+        assert samples.drain(acc) == EXPECTED[name]
+
+
+@pytest.mark.parametrize("version", FILES)
+def test_option_that_is_added_later_counts_where_it_is_used(monkeypatch, version):
+    with samples.make("dense") as acc:
+        add_option(monkeypatch, 6)
+        with pytest.raises(gq.InvalidArgumentError, match=r"expected one of .*new=6\), got one of .*'strict'\)"):
+            acc.load(FILES[version] / "dense.safetensors")
+
+
+POLICIES = {
+    "'strict'": gq.Window(0),
+    "Window(3)": gq.Window(3),
+    "Window(4)": gq.Window(4),
+    "Defer()": gq.Defer(),
+    "Weighted('inverse')": gq.Weighted(),
+    "Weighted('inverse', max_lag=3)": gq.Weighted(max_lag=3),
+    "Weighted('exponential', decay=0.5, max_lag=0)": gq.Weighted("exponential", max_lag=0),
+    "Weighted('exponential', decay=1e-07, max_lag=0)": gq.Weighted("exponential", decay=1e-7, max_lag=0),
+    "Weighted(math.cos, max_lag=4)": gq.Weighted(math.cos, max_lag=4),
+    "Weighted(math.sin, max_lag=4)": gq.Weighted(math.sin, max_lag=4),
+}
+TEXT_OF_FORMAT_1 = (
+    "AccumulatorGroup(a: 'b': SparseSpec(float32, shape=(None,), MEAN), c: DenseSpec(float32, shape=None, MEAN), "
+    "order='arrival', compact=True, accumulate_dtype=None, on_nonfinite='skip', expected_workers=None, "
+    "max_per_worker=None, max_bytes=99999, on_full='block', staleness={})"
+)
+
+
+@pytest.mark.parametrize("version", FILES)
+@pytest.mark.parametrize("saved", POLICIES)
+def test_state_loads_into_a_round_of_its_own_policy_only(version, saved):
+    def make(policy):
+        members = {"a: 'b'": gq.SparseSpec("float32", (None,)), "c": gq.DenseSpec("float32", ())}
+        return gq.AccumulatorGroup(members, staleness=policy, on_full="block", max_bytes=99999, on_nonfinite="skip")
+
+    header = json.loads(make(POLICIES[saved]).state_dict()["header"].tobytes())
+    if version == 1:
+        header.update(version=1, spec=TEXT_OF_FORMAT_1.format(saved))
+    state = {"header": np.frombuffer(json.dumps(header).encode(), np.uint8)}
+    for name, policy in POLICIES.items():
+        if name == saved:
+            make(policy).load_state_dict(state)
+        else:
+            with pytest.raises(gq.InvalidArgumentError, match="state: expected one of"):
+                make(policy).load_state_dict(state)
