@@ -167,7 +167,7 @@ class RoundFile:
         with self._lock, self._reading():
             state, self._journal.link = read_linked(self.path)
             host.load_state(own_handle, state, rejoin=True)
-            self._version = host.round.version
+            self._version, self._saved = host.round.version, Saved.of(*_snapshot(host, own_handle))
         if host.round.num_undelivered:
             _logger.warning(
                 "%s: %d rounds may have arrived before the last server ended; they come again, whole, with their steps",
@@ -204,12 +204,11 @@ class RoundFile:
             version = host.round.version  # what changes from here on is saved the next time, perhaps twice
             if version != self._version and not self._is_over:
                 snapshot, serial = _snapshot(host, own_handle)  # first: after the server's end this raises ClosedError
+                saved = Saved.of(snapshot, serial)
                 try:
-                    self._check_folder()
-                    if self._appenders is None:
-                        self._write_alone(host, snapshot)
-                    else:
-                        self._write_with_journal(host, snapshot, serial)
+                    if saved != self._saved:  # the version also counts merges and closed handles
+                        self._write(host, snapshot, serial)
+                    self._saved = saved
                 except BaseException:
                     self._saved = None
                     raise
@@ -221,6 +220,7 @@ class RoundFile:
             if self.has_journal and not self._is_over:
                 snapshot = host.round.snapshot(own_handle)
                 self._check_folder()
+                self._saved = None
                 self._write_alone(host, snapshot)
 
     def num_mergeable(self, prefix: Prefix) -> int:
@@ -230,20 +230,21 @@ class RoundFile:
             return len(prefix.contributions)
         return saved.num_covered(prefix.contributions)
 
+    def _write(self, host: RoundHost, snapshot: Snapshot, serial: int) -> None:
+        self._check_folder()
+        if self._appenders is None:
+            self._write_alone(host, snapshot)
+            return
+        changes = None if self._saved is None else self._saved.changes(snapshot, serial)
+        if changes is not None and self._journal.can_append(host.round.held_bytes):
+            self._journal.append(host.encode(changes))
+            return
+        with self._journal.new_generation() as link:
+            write_checkpoint(self.path, host.encode(snapshot), spec=to_json(host.spec), link=link, mode=0o600)
+
     def _write_alone(self, host: RoundHost, snapshot: Snapshot) -> None:
-        self._saved = None
         write_checkpoint(self.path, host.encode(snapshot), spec=to_json(host.spec), mode=0o600)
         self._journal.remove()
-
-    def _write_with_journal(self, host: RoundHost, snapshot: Snapshot, serial: int) -> None:
-        saved, now = self._saved, Saved.of(snapshot, serial)
-        changes = None if saved is None else saved.changes(snapshot, serial)
-        if changes is None or not self._journal.has_room(host.round.held_bytes):
-            with self._journal.new_generation() as link:
-                write_checkpoint(self.path, host.encode(snapshot), spec=to_json(host.spec), link=link, mode=0o600)
-        elif now != saved:  # the version also counts merges and closed handles
-            self._journal.append(host.encode(changes))
-        self._saved = now
 
     def remove(self) -> None:
         """Remove the file because the round is over. Waits for a save in progress.

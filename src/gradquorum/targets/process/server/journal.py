@@ -30,7 +30,9 @@ class Journal:
         self.link: Link | None = None
         """The newest link that the snapshot on disk may have; None if that needs no journal."""
         self._snapshot_path = snapshot_path
-        self._snapshot_bytes = self._num_bytes = self._num_records = 0
+        self._snapshot_bytes: int | None = None
+        """None until a snapshot is written: a journal from before a restart may end in a torn record."""
+        self._num_bytes = self._num_records = 0
 
     @contextlib.contextmanager
     def new_generation(self) -> Iterator[Link]:
@@ -48,8 +50,10 @@ class Journal:
             _empty(descriptor)
         self._snapshot_bytes, self._num_bytes, self._num_records = os.path.getsize(self._snapshot_path), 0, 0
 
-    def has_room(self, round_bytes: int) -> bool:
-        """Return whether to append: the journal has not outgrown its round, and both files are as they were left."""
+    def can_append(self, round_bytes: int) -> bool:
+        """Return whether both files are as this object left them, and the journal has not outgrown its round."""
+        if self.link is None or self._snapshot_bytes is None:
+            return False
         try:
             sizes = os.path.getsize(self._snapshot_path), os.path.getsize(self.path)
         except FileNotFoundError:
