@@ -1,6 +1,7 @@
 """Anybody can be killed at any moment, and every gradient is in exactly one take."""
 
 import os
+import secrets
 import subprocess
 import sys
 from pathlib import Path
@@ -17,6 +18,8 @@ def test_every_accepted_gradient_is_in_one_take_or_named_once_and_then_in_one_ta
     pytest.importorskip("ray")
     seed = int.from_bytes(os.urandom(4), "big")
     command = [sys.executable, "-m", "tests.targets.ray.chaos", "--kills", "15", "--seed", str(seed)]
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    # A token of its own: an earlier `ray.init` here turns authentication on, with a token that the child cannot find.
+    authentication = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}
+    environment = {**os.environ, **authentication, "PYTHONPATH": str(ROOT)}
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=450)
     assert done.returncode == 0, f"seed {seed}\n{done.stdout[-5000:]}\n{done.stderr[-5000:]}"
