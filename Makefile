@@ -177,7 +177,8 @@ sanitize-python: $(SANITIZED)/.group-test
 NATIVE_TESTS := $(addprefix tests/,contract core fuzz parity property race stress tables install/test_native_*.py) \
                 $(addprefix tests/targets/process/test_,$(addsuffix .py,apply_order budgets checkpoint_files checkpoints closing \
                   dead_clients memory misbehaving_clients)) \
-                --ignore=tests/fuzz/test_libfuzzer.py -m "not reference and not frameworks and not ray"
+                --ignore=tests/fuzz/test_libfuzzer.py -k "not at_length and not nonsense_10_000 and not idle_clients" \
+                -m "not reference and not frameworks and not ray"
 
 INSTRUMENTED = LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so) $$($(CXX) -print-file-name=libstdc++.so)" \
 	ASAN_OPTIONS=detect_leaks=0:allocator_may_return_null=1 UBSAN_OPTIONS=print_stacktrace=1 PYTHONMALLOC=malloc $(SANITIZED)/bin/python

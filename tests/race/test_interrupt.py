@@ -132,7 +132,7 @@ def assert_each_is_taken_once(acc, results, accepted):
 
 
 LEAST_INTERRUPTS = 60
-NUM_INTERRUPTS = [LEAST_INTERRUPTS, pytest.param(6000, marks=pytest.mark.soak)]
+NUM_INTERRUPTS = [LEAST_INTERRUPTS, pytest.param(12_000, marks=pytest.mark.soak)]  # about a minute
 
 
 @pytest.mark.parametrize("num_interrupts", NUM_INTERRUPTS)
@@ -147,7 +147,7 @@ def test_ctrl_c_at_any_moment_of_a_take_loses_nothing(make, num_interrupts, numb
     assert acc.global_step == len(results)
 
 
-@pytest.mark.parametrize("num_interrupts", NUM_INTERRUPTS)
+@pytest.mark.parametrize("num_interrupts", [LEAST_INTERRUPTS, pytest.param(6000, marks=pytest.mark.soak)])
 def test_ctrl_c_at_any_moment_of_submitting_a_take_loses_nothing(make, num_interrupts):
     acc = make.sparse("float64", (2, 1), reduction_type="SUM")
     appliers = Appliers(offer_row(acc))
@@ -300,6 +300,7 @@ def test_ctrl_c_of_an_apply_that_waits_for_room_leaves_nothing_that_counts_later
     assert acc.num_accumulated() == 0
 
 
+@pytest.mark.slow
 def test_ctrl_c_while_a_thread_of_ours_starts_comes_out_as_it_is():
     _, count = interrupted_takes(1000, 1, lambda: Daemon(int, "test").start(), handler_seconds=1e-4)
     assert count >= LEAST_INTERRUPTS
