@@ -6,6 +6,7 @@ import multiprocessing
 import multiprocessing.queues
 import signal
 import threading
+import time
 
 import pytest
 
@@ -108,3 +109,20 @@ def test_server_without_a_thread_for_a_worker_ends_the_command_in_one_line(monke
 
     monkeypatch.setattr(threading.Thread, "start", start_unless_connection)
     assert_one_line(capfd, main([*BENCH, "--processes", "1"]), "out of memory")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(30)
+def test_last_worker_process_that_dies_before_it_joins_ends_the_command(monkeypatch, capfd):
+    start, started = multiprocessing.process.BaseProcess.start, []
+
+    def start_and_kill_the_second(process):
+        if started:
+            time.sleep(0.2)  # the pool's watching thread has listed the first process by now
+        start(process)
+        started.append(process)
+        if len(started) == 2:
+            process.kill()
+
+    monkeypatch.setattr(multiprocessing.process.BaseProcess, "start", start_and_kill_the_second)
+    assert_one_line(capfd, main([*BENCH, "--processes", "2"]), "a worker process died")

@@ -106,11 +106,11 @@ def launch_workers(
             futures = [executor.submit(worker) for worker in workers]
             for future in futures:
                 future.add_done_callback(lambda done: fail(done.exception()))
-            with contextlib.suppress(gq.CancelledError, gq.ClosedError):
-                accumulator.wait_for_workers(len(workers))
             # The pool's watching thread lists the processes when it is woken, perhaps before the last one has started:
             # it would miss the death of that one. Now that all have started, this wakes it again.
             executor.submit(bool)
+            with contextlib.suppress(gq.CancelledError, gq.ClosedError):
+                accumulator.wait_for_workers(len(workers))
             if seconds is not None:
                 timer.start()
             yield futures
