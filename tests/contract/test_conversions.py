@@ -287,3 +287,18 @@ def test_list_in_itself_is_refused(make):
     values.append(values)
     with pytest.raises(gq.InvalidArgumentError, match="expected an array"):
         make.dense("float32").apply_grad(values)
+
+
+@pytest.mark.parametrize(
+    "ids",
+    [np.array([5, 2**64 - 3], np.uint64), np.array([5, -3]), np.array([5, -3], np.int32), [5, 2**64 - 3], [5, -3],
+     [2**64 + 5, 2**128 - 3], [5, -(2**64) - 3], [-3, 2**63 + 5]],
+    ids=str,
+)  # fmt: skip
+def test_hashes_of_more_than_63_bits_are_refused_with_a_line_that_works(make, ids):
+    acc = make.sparse("float32")
+    with pytest.raises(gq.InvalidArgumentError, match="63 bits") as refusal:
+        acc.apply_grad(ids, [[1.0], [1.0]])
+    line = str(refusal.value).split("`")[1]
+    assert acc.apply_grad(eval(line, {"np": np, "ids": ids}), [[1.0], [1.0]])
+    assert acc.take_grad(1, timeout=0).indices.tolist() == [5, 2**63 - 3]

@@ -1,5 +1,7 @@
 """Lending, and what the caller may do with its arrays (docs/guarantees.md, "Apply")."""
 
+import mmap
+
 import numpy as np
 import pytest
 
@@ -142,3 +144,18 @@ def test_dense_copy_by_default_lets_the_caller_reuse_its_array(make):
     assert acc.apply_grad(value).released
     value[:] = -9
     np.testing.assert_array_equal(acc.take_grad(1, timeout=0), [2, 4])
+
+
+@only_local("what goes to a server is copied")
+@pytest.mark.parametrize("in_parts", [False, True])
+def test_memory_that_its_owner_can_unmap_is_copied_instead_of_lent(acc, in_parts):
+    with mmap.mmap(-1, 8) as memory:
+        ids, values = np.array([0, 3]), np.ndarray((2, 1), np.float32, memory)
+        values[:] = 2
+        if in_parts:
+            receipt = acc.apply_indexed_slices_grad((ids, values), copy=False)
+        else:
+            receipt = acc.apply_grad(ids, values, copy=False)
+        del values
+    assert not receipt.lent
+    assert_rows(acc.take_grad(1, timeout=0), [0, 3], [2, 2])

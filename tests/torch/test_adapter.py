@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from tests.support import TIMEOUT, only_local, unchanged
+from tests.support import TIMEOUT, unchanged
 
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
@@ -91,15 +91,10 @@ def test_worker_dense_and_group(make):
     np.testing.assert_array_equal(taken["bias"], [1, 2])
 
 
-@only_local("arrays are lent within a process")
-def test_nothing_is_copied_beyond_what_the_engine_copies(make):
+def test_a_merged_gradient_is_assigned_without_a_copy(make):
     acc = make.sparse("float32", (10, 2))
-    grad = embedding_with_gradient((1, 3, 7)).weight.grad.coalesce()
-    receipt = gqt.apply_grad(acc, grad, copy=False)
-    assert receipt.lent
-    grad._values().mul_(2)  # allowed for nobody: it shows that there is no copy
+    assert gqt.apply_grad(acc, embedding_with_gradient((1, 3, 7)).weight)
     taken = acc.take_grad(1, timeout=0)
-    np.testing.assert_array_equal(taken.values, 2)
     weight = torch.nn.Parameter(torch.zeros(10, 2))
     gqt.assign_grads(weight, taken)
     assert weight.grad._values().data_ptr() == taken.values.ctypes.data
@@ -111,12 +106,12 @@ def test_nothing_is_copied_beyond_what_the_engine_copies(make):
     [
         (torch.nn.Parameter(torch.zeros(10, 2)), r"got one without; call backward\(\)"),
         (torch.nn.Parameter(torch.zeros(10, 2), requires_grad=False), r"got one without"),
-        (torch.zeros(10, 2), r"write grad.to_sparse\(1\)"),
+        (torch.ones(12, 2), "dim 0 to be 10, got 12"),
         (np.zeros((10, 2), np.float32), "expected a parameter or a gradient, got ndarray"),
         (None, "got NoneType"),
-        (torch.zeros(10, 2, device="meta"), r"write grad.to_sparse\(1\)"),
+        (torch.zeros(10, 2, device="meta"), "with numbers in memory"),
         (torch.zeros(10, 2, dtype=torch.float64).to_sparse(1), r"float64.*\.to\(torch\.float32\)"),
-        (torch.ones(10, 2).to_sparse(), "one sparse dimension"),
+        (torch.ones(10, 3).to_sparse(), "dim 1 to be 2, got 3"),
         (torch.zeros(12, 2).to_sparse(1), "dim 0 to be 10, got 12"),
     ],
     ids=range(9),
@@ -330,10 +325,10 @@ def test_names_that_do_not_fit_are_refused(parameters, gradients):
         gqt.assign_grads(parameters, gradients)
 
 
-def test_a_sparse_gradient_for_a_dense_accumulator_is_refused(make):
+def test_a_sparse_gradient_for_a_dense_accumulator_is_refused_by_its_own_method(make):
     dense = make.dense("float32", (10, 2))
     with unchanged(dense), pytest.raises(gq.InvalidArgumentError, match="expected a dense tensor, got one of layout"):
-        gqt.apply_grad(dense, embedding_with_gradient().weight)
+        dense.apply_grad(embedding_with_gradient().weight.grad)
 
 
 def test_worker_of_sync_replicas_takes_parameters():
@@ -356,11 +351,10 @@ def test_values_of_a_parameter_are_no_gradient(make):
             apply(weight)
 
 
-def test_memory_of_a_lent_gradient_cannot_be_freed_before_it_is_merged(make):
+def test_memory_of_a_gradient_may_be_freed_before_it_is_merged(make):
     acc = make.sparse("float32", (2000, 64))
     rows = torch.ones(2000, 64)
     grad = torch.sparse_coo_tensor(torch.arange(2000)[None], rows, (2000, 64), is_coalesced=True)
     assert gqt.apply_grad(acc, grad, copy=False)
-    with pytest.raises(RuntimeError, match="not resizable"):
-        rows.untyped_storage().resize_(0)
+    rows.share_memory_().zero_()
     assert acc.take_grad(1).values.sum() == 2000 * 64

@@ -160,18 +160,6 @@ def test_what_is_written_to_a_tensor_later_changes_nothing(make):
     np.testing.assert_array_equal(taken(acc).values, rows().numpy())
 
 
-@only_local("arrays are lent within a process")
-def test_a_lent_tensor_is_read_where_it_lies(make):
-    acc, values = make.sparse("float32", (10, 2)), rows()
-    gradient = torch.sparse_coo_tensor(torch.tensor([[1, 3, 7]]), values, (10, 2), is_coalesced=True)
-    receipt = acc.apply_indexed_slices_grad(gradient, copy=False)
-    assert receipt.lent
-    assert not receipt.released
-    gradient._values().mul_(2)  # allowed for nobody: it shows that there is no copy
-    np.testing.assert_array_equal(taken(acc).values, 2 * rows().numpy())
-    assert receipt.released
-
-
 class Elsewhere(torch.Tensor):
     """A tensor that says it lies on another device, and counts how often it is copied to this one."""
 
@@ -201,7 +189,7 @@ SPARSE = {
     "no sparse dim": (lambda: torch.sparse_coo_tensor(torch.empty(0, 1), torch.ones(1, 10, 2)), "got 0"),
     "csr": (lambda: torch.eye(10, 2).to_sparse_csr(), "sparse_csr"),
     "bsr": (lambda: torch.eye(10, 2).to_sparse_bsr((1, 1)), "sparse_bsr"),
-    "dense": (lambda: torch.eye(10, 2), r"strided; write grad.to_sparse\(1\).*, or make .* sparse=True"),
+    "dense": (lambda: torch.eye(10, 2), r"strided; write grad.to_sparse\(1\).*, or call gradquorum.torch.apply_grad"),
 }
 
 

@@ -1,4 +1,4 @@
-"""Sparse tensors read where they lie: lent, oddly strided, of another dtype; and tensors of every known shape out."""
+"""Sparse tensors read where they lie: oddly strided, of another dtype; and tensors of every known shape out."""
 
 import gc
 import weakref
@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from tests.support import only_local, unchanged
+from tests.support import unchanged
 
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
@@ -17,21 +17,18 @@ pytestmark = [
 ]
 
 
-@only_local("arrays are lent within a process")
 @pytest.mark.parametrize("dtype", [torch.float16, torch.float32, torch.float64])
-def test_a_parameters_gradient_is_lent_where_it_lies_and_lives_as_long(make, dtype):
+def test_a_gradient_is_copied_and_not_kept_alive(make, dtype):
     acc = make.sparse(dtype, (10, 2))
     gradient = torch.sparse_coo_tensor([[1, 3, 7]], torch.arange(6, dtype=dtype).reshape(3, 2), (10, 2))
     values = gradient._values()
-    receipt = gqt.apply_grad(acc, gradient, copy=False)
-    assert receipt.lent
-    values.mul_(2)  # allowed for nobody: it shows that there is no copy
+    assert gqt.apply_grad(acc, gradient, copy=False).released
+    values.mul_(2)
     alive = weakref.ref(values)
     del gradient, values
     gc.collect()
-    np.testing.assert_array_equal(gqt.take_grad(acc, 1, timeout=0).values(), 2 * np.arange(6).reshape(3, 2))
-    gc.collect()
     assert alive() is None
+    np.testing.assert_array_equal(gqt.take_grad(acc, 1, timeout=0).values(), np.arange(6).reshape(3, 2))
 
 
 ODD = {

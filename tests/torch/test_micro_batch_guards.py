@@ -167,8 +167,8 @@ def test_step_without_a_backward_pass_is_refused():
 def test_a_gradient_that_cannot_be_right_changes_nothing():
     weight = torch.nn.Parameter(torch.zeros(5, 2))
     micro_batches = gqt.MicroBatchAccumulator([weight], 2)
-    weight.grad = grad = torch.ones(5, 2).to_sparse()
-    with pytest.raises(gq.InvalidArgumentError, match="one sparse dimension"):
+    weight.grad = grad = torch.sparse_coo_tensor([[5], [0]], [1.0], (5, 2), check_invariants=False)
+    with pytest.raises(gq.InvalidArgumentError, match="expected indices from 0 to 4"):
         micro_batches.step()
     assert weight.grad is grad
     assert micro_batches.num_accumulated() == 0

@@ -126,10 +126,8 @@ def test_a_parameter_with_sparse_and_dense_gradients_in_turn_gets_their_mean():
     weight.grad = torch.ones(5, 2)
     by_row.step()
     weight.grad = torch.ones(5, 2).to_sparse(1)
-    with pytest.raises(gq.InvalidArgumentError, match="layout it had before"):
-        by_row.step()
-    assert weight.grad is not None
-    assert by_row.num_accumulated() == 1
+    assert by_row.step()
+    np.testing.assert_array_equal(weight.grad, 1)
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float64])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import concurrent.futures
 from abc import abstractmethod
 from collections.abc import Generator
-from typing import Any, Generic, Literal, Self, TypeVar
+from typing import Any, Generic, Literal, Self, SupportsFloat, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -263,7 +263,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
         *,
         worker: int | str | None = None,
         sequence: int | None = None,
-        weight: float = 1.0,
+        weight: SupportsFloat = 1.0,
         copy: bool = True,
         timeout: float | None = None,
     ) -> ApplyReceipt:
@@ -284,7 +284,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
             worker: name of the worker, an int or a str.
             sequence: its number for this gradient, 0 or more. Each (worker, sequence) pair is judged once. One that is
                 more than 64 below the worker's highest is an error.
-            weight: for ``"MEAN_BY_WEIGHT"``, a finite number above 0.
+            weight: for ``"MEAN_BY_WEIGHT"``, a finite number of 0 or more, or a 0-d array or tensor.
             copy: False lends the values, if the ids ascend without repeats: do not write to them until the receipt's
                 `released` is True.
             timeout: seconds to wait for memory with ``on_full="block"``; None for no limit.
@@ -328,7 +328,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
         *,
         worker: int | str | None = None,
         sequence: int | None = None,
-        weight: float = 1.0,
+        weight: SupportsFloat = 1.0,
         copy: bool = True,
         timeout: float | None = None,
     ) -> ApplyReceipt:
@@ -341,7 +341,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
             name: ignored; for TensorFlow compatibility.
             worker: name of the worker.
             sequence: its number for this gradient.
-            weight: for ``"MEAN_BY_WEIGHT"``, a finite number above 0.
+            weight: for ``"MEAN_BY_WEIGHT"``, a finite number of 0 or more, or a 0-d array or tensor.
             copy: False lends the values; several parts are always copied.
             timeout: seconds to wait for memory.
 
@@ -452,7 +452,7 @@ class ConditionalAccumulator(ConditionalAccumulatorBase[NDArray[Any]]):
         *,
         worker: int | str | None = None,
         sequence: int | None = None,
-        weight: float = 1.0,
+        weight: SupportsFloat = 1.0,
         copy: bool = True,
         timeout: float | None = None,
     ) -> ApplyReceipt:
@@ -464,7 +464,7 @@ class ConditionalAccumulator(ConditionalAccumulatorBase[NDArray[Any]]):
             name: ignored; for TensorFlow compatibility.
             worker: name of the worker.
             sequence: its number for this gradient.
-            weight: for ``"MEAN_BY_WEIGHT"``, a finite number above 0.
+            weight: for ``"MEAN_BY_WEIGHT"``, a finite number of 0 or more, or a 0-d array or tensor.
             copy: False lends the array, if it is C-contiguous and has the accumulator's dtype.
             timeout: seconds to wait for memory.
 

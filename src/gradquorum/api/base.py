@@ -14,6 +14,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Generator, Iterable, Mapping
 from typing import Any, Generic, Self, TypeVar, cast
 
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from gradquorum.core.errors import (
@@ -35,8 +36,9 @@ from gradquorum.core.inputs.arguments import (
     check_worker,
 )
 from gradquorum.core.inputs.arrays import MAX_INT64, as_integer, in_native_order
+from gradquorum.core.inputs.lending import can_lend, can_lend_all
 from gradquorum.core.inputs.specs import REDUCTIONS, EngineName, Options, RoundSpec
-from gradquorum.core.inputs.validation import CheckedGradient
+from gradquorum.core.inputs.validation import CheckedGradient, without_weighted
 from gradquorum.core.rounds.arrivals import ArrivalReport
 from gradquorum.core.rounds.records import ApplyOptions, Merged
 from gradquorum.core.system.clock import Deadline
@@ -416,13 +418,17 @@ class AbstractAccumulator(ABC, Generic[R]):
         local_step: int | None,
         worker: int | str | None,
         sequence: int | None,
-        weight: float,
+        weight: Any,
         copy: bool,
         timeout: float | None,
         *,
         warn_stale: bool = True,
     ) -> ApplyReceipt:
         options = self._check_options(local_step, worker, sequence, weight, copy, timeout)
+        if options.weight == 0:
+            gradients = without_weighted(self._spec.members.values(), gradients)
+        if options.lend and not can_lend_all(gradients):
+            options = replace(options, lend=False)
         receipt = self._target.apply(gradients, options)
         if receipt.status is ApplyStatus.STALE and local_step == 0 and warn_stale:
             self._warn_stale(receipt)
@@ -445,6 +451,10 @@ class AbstractAccumulator(ABC, Generic[R]):
             return None
         try:
             options = self._check_options(local_step, worker, sequence, weight, copy, timeout)
+            if not options.weight:
+                return None
+            if copy is not True and not can_lend(values):
+                options = replace(options, lend=False)
             receipt = self._target.apply_plain(indices, values, options)
         except InvalidArgumentError:
             return None  # full validation reports an invalid gradient before invalid options

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import concurrent.futures
 from collections.abc import Generator, Mapping
-from typing import Any, Literal
+from typing import Any, Literal, SupportsFloat
 
 from gradquorum.api.accumulators import build_sparse
 from gradquorum.api.base import AbstractAccumulator, make_options
@@ -96,7 +96,7 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
         *,
         worker: int | str | None = None,
         sequence: int | None = None,
-        weight: float = 1.0,
+        weight: SupportsFloat = 1.0,
         copy: bool = True,
         timeout: float | None = None,
     ) -> ApplyReceipt:
@@ -110,7 +110,7 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
             local_step: as for `SparseConditionalAccumulator.apply_grad`, like all arguments below.
             worker: name of the worker.
             sequence: its number for this gradient.
-            weight: for members with ``"MEAN_BY_WEIGHT"``, a finite number above 0.
+            weight: for members with ``"MEAN_BY_WEIGHT"``, a finite number of 0 or more, or a 0-d array or tensor.
             copy: False lends the arrays.
             timeout: seconds to wait for memory.
 

@@ -32,6 +32,13 @@ def member_of(accumulator: object) -> SparseSpec | DenseSpec | None:
     return getattr(accumulator, "_member", None)
 
 
+def members_of(accumulator: Any) -> Mapping[str, SparseSpec | DenseSpec]:
+    """Return the members of the round that `offer` would reach through this object; none if it would reach none."""
+    for holder in ("_worker", "_accumulator"):  # a worker of a `SyncReplicas` has a worker, which has an accumulator
+        accumulator = getattr(accumulator, holder, accumulator)
+    return accumulator._spec.members if isinstance(accumulator, AbstractAccumulator) else {}
+
+
 def target_of(accumulator: AbstractAccumulator[Any]) -> AbstractTarget:
     """Return the target that hosts the round."""
     return accumulator._target

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from typing import Any, NoReturn, Self, cast
+from typing import Any, NoReturn, Self, SupportsFloat, cast
 
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.core.errors import ClosedError, InvalidArgumentError
@@ -93,7 +93,9 @@ class AbstractWorker:
                 f"of that one; call worker({self._name!r}) in the child instead"
             )
 
-    def _offer(self, gradients: CheckedGradient, weight: float, copy: bool, timeout: float | None) -> ApplyReceipt:
+    def _offer(
+        self, gradients: CheckedGradient, weight: SupportsFloat, copy: bool, timeout: float | None
+    ) -> ApplyReceipt:
         """Apply with the next sequence number."""
         self._check_live()
         options = self._name, self._sequence, weight, copy, timeout
@@ -156,7 +158,7 @@ class SparseWorker(AbstractWorker):
         grad_values: Any,
         grad_shape: Any = None,
         *,
-        weight: float = 1.0,
+        weight: SupportsFloat = 1.0,
         copy: bool = True,
         timeout: float | None = None,
     ) -> ApplyReceipt:
@@ -184,7 +186,7 @@ class SparseWorker(AbstractWorker):
         return self._judged(receipt)
 
     def apply_indexed_slices_grad(
-        self, grad: Any, *, weight: float = 1.0, copy: bool = True, timeout: float | None = None
+        self, grad: Any, *, weight: SupportsFloat = 1.0, copy: bool = True, timeout: float | None = None
     ) -> ApplyReceipt:
         """Offer a gradient, whole or in parts, computed on the parameters of `step`."""
         gradient, _ = check_slices(self._member, "", grad, 0)
@@ -201,7 +203,7 @@ class DenseWorker(AbstractWorker):
         self._member = cast(DenseSpec, accumulator._spec.members[""])
 
     def apply_grad(
-        self, grad: Any, *, weight: float = 1.0, copy: bool = True, timeout: float | None = None
+        self, grad: Any, *, weight: SupportsFloat = 1.0, copy: bool = True, timeout: float | None = None
     ) -> ApplyReceipt:
         """Offer a gradient computed on the parameters of `step`."""
         return self._judged(self._offer((check_dense(self._member, "", grad),), weight, copy, timeout))
@@ -217,7 +219,12 @@ class GroupWorker(AbstractWorker):
         self._members = group._spec.members
 
     def apply(
-        self, gradients: Mapping[str, Any], *, weight: float = 1.0, copy: bool = True, timeout: float | None = None
+        self,
+        gradients: Mapping[str, Any],
+        *,
+        weight: SupportsFloat = 1.0,
+        copy: bool = True,
+        timeout: float | None = None,
     ) -> ApplyReceipt:
         """Offer a gradient with a part for each member, computed on the parameters of `step`."""
         return self._judged(self._offer(check_group(self._members, gradients), weight, copy, timeout))

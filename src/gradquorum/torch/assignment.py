@@ -10,6 +10,7 @@ import numpy as np
 import torch
 
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError, InvalidDTypeError
+from gradquorum.core.inputs.names import renamed
 from gradquorum.core.values.gradients import GroupGradient, IndexedSlices, SparseGradient
 from gradquorum.torch.arguments import gradient_dtype
 from gradquorum.torch.gradients import as_sparse_tensor, as_tensor, like_parameter, without_rows
@@ -23,7 +24,8 @@ def assign_grads(parameters: Any, gradients: Any) -> None:
 
     Args:
         parameters: a parameter, or a mapping of parameters by name, such as `dict(model.named_parameters())`.
-            Parameters without a gradient in `gradients` keep their `.grad`.
+            Parameters without a gradient in `gradients` keep their `.grad`. Names may differ by wrappers, as for
+            `apply_grad`.
         gradients: what a take returned: a `SparseGradient`, `IndexedSlices`, an array or a tensor; for a mapping of
             parameters, a mapping of these by name, as from `AccumulatorGroup.take` or `take_grad`. Gradients in this
             machine's memory are not copied for a parameter that is there, too, and has their strides.
@@ -53,6 +55,8 @@ def assign_grads(parameters: Any, gradients: Any) -> None:
     for what, mapping in (("parameters", parameters), ("gradients", gradients)):
         if not isinstance(mapping, Mapping):
             raise InvalidArgumentError(f"{what}: expected a mapping by name, got {type(mapping).__name__}")
+    if not gradients.keys() <= parameters.keys():
+        parameters = renamed(parameters, gradients)
     unknown = [name for name in gradients if name not in parameters]
     if unknown:
         raise InvalidArgumentError(f"gradients: expected names among those of the parameters, got {unknown[0]!r}")

@@ -24,6 +24,11 @@ def scale_down(gradients: list[Any], max_norm: float) -> float:
     return float(norm)
 
 
+def is_finite(grad: Any) -> bool:
+    """Tell whether a gradient has neither a NaN nor an infinity."""
+    return bool(torch.isfinite(grad._values() if grad.is_sparse else grad).all())
+
+
 def _norm_of(values: Any) -> Norm:
     norm = float(torch.linalg.vector_norm(values, dtype=torch.float64))
     if 1e-140 < norm < 1e140:

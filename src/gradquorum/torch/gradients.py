@@ -14,15 +14,16 @@ from numpy.typing import NDArray
 from gradquorum.api.accumulators import ConditionalAccumulatorBase, SparseConditionalAccumulator
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.groups import AccumulatorGroup
-from gradquorum.api.internal import member_of, offer, spec_of, take_as
+from gradquorum.api.internal import member_of, members_of, offer, spec_of, take_as
 from gradquorum.core.dtypes import is_bfloat16
 from gradquorum.core.engine import coo_memory, coo_tensors
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.core.inputs.arguments import check_flag
 from gradquorum.core.inputs.arrays import MAX_INT64
+from gradquorum.core.inputs.names import renamed
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.rounds.records import Merged
 from gradquorum.core.values.receipts import ApplyReceipt
+from gradquorum.torch.layouts import for_member
 
 _Tensor, _Parameter = torch.Tensor, torch.nn.Parameter
 _sparse_coo_tensor = torch.sparse_coo_tensor
@@ -37,11 +38,13 @@ def apply_grad(accumulator: Any, parameter_or_grad: Any, **options: Any) -> Appl
     Args:
         accumulator: a `SparseConditionalAccumulator`, a `ConditionalAccumulator`, or what its `worker(name)` returned;
             for a mapping, an `AccumulatorGroup` or one of its workers. Or a worker of a `SyncReplicas`.
-        parameter_or_grad: a parameter, whose `.grad` is used, or a gradient: a sparse COO tensor with one sparse
-            dimension, coalesced or not, or for a dense accumulator a dense tensor. A tensor on another device is copied
-            once to this machine's memory. For a group, a mapping of these by member, such as
-            ``dict(model.named_parameters())``; parameters without a gradient, and None, are left out.
-        **options: as for the accumulator's own method: `local_step`, `worker`, `sequence`, `weight`, `copy`, `timeout`.
+        parameter_or_grad: a parameter, whose `.grad` is used, or a gradient: a dense or sparse COO tensor, whatever
+            the kind of the accumulator. For a sparse one, a dense gradient touches its rows that are not all zero. A
+            tensor on another device is copied to this machine's memory. For a group, a mapping of these by member, such
+            as ``dict(model.named_parameters())``; parameters without a gradient, and None, are left out. Names may
+            differ from the members' by wrappers such as `torch.compile` and `DistributedDataParallel`.
+        **options: as for the accumulator's own method: `local_step`, `worker`, `sequence`, `weight`, `timeout`, and
+            `copy`, though tensors are always copied.
 
     Returns:
         The gradient's receipt.
@@ -76,14 +79,13 @@ def apply_grad(accumulator: Any, parameter_or_grad: Any, **options: Any) -> Appl
         except RuntimeError:  # it is not sparse
             memory = None
         if memory is not None:
-            if "copy" in options and not check_flag("copy", options["copy"]):
-                grad._values().numpy()  # from then on PyTorch refuses to free or move that memory (`resize_`)
             receipt: ApplyReceipt = accumulator.apply_grad(*memory, **options)
             return receipt
     is_one = isinstance(parameter_or_grad, torch.Tensor) or not isinstance(parameter_or_grad, Mapping)
-    given = {"grad": parameter_or_grad} if is_one else parameter_or_grad
+    members = members_of(accumulator)
+    given = {"grad": parameter_or_grad} if is_one else renamed(parameter_or_grad, members)
     found = {
-        name: grad
+        name: for_member(name, grad, members.get("" if is_one else name))
         for name, each in given.items()
         if (is_one or each is not None) and (grad := _gradient_of(name, each)) is not None
     }

@@ -20,6 +20,8 @@ class HandedOut:
         self._gradients: dict[int, weakref.ref[Any]] = {}
         self._zeroed: set[int] = set()
         """Indices of the gradients that were zero when a backward pass added to them."""
+        self._absorbed: set[int] = set()
+        """Indices of the sparse gradients that a backward pass has added to while they were not zero."""
         self._hooks: list[Any] = []
         weakref.finalize(self, _remove, self._hooks).atexit = False
 
@@ -28,11 +30,14 @@ class HandedOut:
         reference = self._gradients[i] = weakref.ref(grad)
         if parameter.requires_grad:
             self._hooks.append(parameter.register_hook(_zero_check(i, reference, self._zeroed)))
+            if grad.is_sparse:  # adding a dense gradient to it makes a new tensor
+                self._hooks += _watch_additions(i, parameter, reference, self._absorbed)
 
     def still_in(self, i: int, grad: Any) -> bool:
         """Tell whether a parameter's `.grad` is the merged one, or that one added to, and was not zeroed."""
         reference = self._gradients.get(i)
-        return reference is not None and reference() is grad and i not in self._zeroed and not _is_zero(grad)
+        is_same = reference is not None and reference() is grad and i not in self._zeroed
+        return (is_same or i in self._absorbed) and not _is_zero(grad)
 
     def is_zeroed(self, i: int, grad: Any) -> bool:
         """Tell whether a parameter's `.grad` is the merged one, zeroed, and nothing was added to it."""
@@ -46,7 +51,7 @@ class HandedOut:
     def clear(self) -> None:
         """Forget the gradients and remove the hooks."""
         _remove(self._hooks)
-        self._gradients, self._zeroed = {}, set()
+        self._gradients, self._zeroed, self._absorbed = {}, set(), set()
 
 
 def _remove(hooks: list[Any]) -> None:
@@ -63,6 +68,27 @@ def _zero_check(i: int, reference: weakref.ref[Any], zeroed: set[int]) -> Callab
 
     hook: Callable[[Any], None] = unserializable_hook(check)  # not pickled with the model
     return hook
+
+
+def _watch_additions(i: int, parameter: Any, reference: weakref.ref[Any], absorbed: set[int]) -> list[Any]:
+    """Register hooks that keep `i` in `absorbed` while the parameter's `.grad` includes the merged gradient."""
+    owner = weakref.ref(parameter)
+    includes: bool | None = None  # None until a backward pass has reached the parameter
+
+    def before(_: Any) -> None:
+        nonlocal includes
+        grad = getattr(owner(), "grad", None)
+        if grad is None or _is_zero(grad):
+            includes = False
+            absorbed.discard(i)
+        elif includes is None:
+            includes = grad is reference()
+
+    def after(_: Any) -> None:  # not called by `torch.autograd.grad`, which adds nothing
+        if includes:
+            absorbed.add(i)
+
+    return [parameter.register_hook(unserializable_hook(before)), parameter.register_post_accumulate_grad_hook(after)]
 
 
 def _is_zero(grad: Any) -> bool:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Iterable
-from typing import Any, Literal
+from typing import Any, Literal, SupportsFloat
 
 import torch
 
@@ -13,12 +14,14 @@ from gradquorum.api.internal import target_of
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 from gradquorum.core.inputs.arguments import check_count
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
-from gradquorum.core.values.gradients import GroupGradient
+from gradquorum.core.values.gradients import GroupGradient, SparseGradient
 from gradquorum.targets.local import LocalTarget
 from gradquorum.torch.arguments import check_forms, check_max_norm, check_parameters, form_of
-from gradquorum.torch.clipping import scale_down
+from gradquorum.torch.clipping import is_finite, scale_down
 from gradquorum.torch.gradients import as_sparse_tensor, as_tensor, like_parameter
 from gradquorum.torch.handed_out import HandedOut
+from gradquorum.torch.layouts import as_dense, as_rows, touched_rows
+from gradquorum.torch.loss_scale import LossScale
 
 GROWTH = 2.0
 """Compact when the held rows are this many times the distinct ones: memory matters more than time here."""
@@ -44,13 +47,17 @@ class MicroBatchAccumulator:
 
     Args:
         params: the parameters, such as `model.parameters()`. A parameter may get sparse gradients (`Embedding`,
-            `EmbeddingBag`), dense ones, or both in turn; then the merged one is dense.
+            `EmbeddingBag`), dense ones, or both in turn; then the merged one is dense, and for ``"MEAN"`` a dense one
+            touches its rows that are not all zero.
         steps: micro-batches to merge, 1 or more.
         reduction_type: see above.
         on_nonfinite: ``"skip"`` drops a micro-batch with a NaN or an infinity in any gradient; it counts in
             `num_skipped` and not towards `steps`. ``"raise"`` refuses it, ``"keep"`` keeps it.
         max_norm: limit for the 2-norm of all merged gradients together; if it is exceeded, they are scaled down. None
             for no limit.
+        scaler: the `torch.amp.GradScaler` that scales the losses, if any. The merged gradients stay scaled for
+            `scaler.step`, while `max_norm` and `total_norm` refer to the unscaled ones. No micro-batch is skipped: an
+            overflow stays in the merged gradient, so that the scaler skips the step and lowers its scale.
 
     Raises:
         InvalidArgumentError: an argument is invalid.
@@ -75,21 +82,12 @@ class MicroBatchAccumulator:
         (True, tensor([[2, 3]]))
 
     Note:
-        With a `torch.amp.GradScaler`, unscale and update for each micro-batch, so that the scaler learns of skipped
-        ones, and gradients with different scales are not mixed::
+        With `scaler=`, the loop is PyTorch's usual one, also after `flush`::
 
             scaler.scale(loss).backward()
-            scaler.unscale_(optimizer)
             if micro_batches.step():
                 scaler.step(optimizer)
-                optimizer.zero_grad()
-            scaler.update()
-
-        What `flush` puts into `.grad` at the end is unscaled and finite. Step without the scaler, which would unscale
-        it again, or skip the step because the last micro-batch was skipped::
-
-            if micro_batches.flush():
-                optimizer.step()
+                scaler.update()
                 optimizer.zero_grad()
     """
 
@@ -101,11 +99,15 @@ class MicroBatchAccumulator:
         reduction_type: Literal["MEAN", "SUM", "MEAN_BY_COUNT", "MEAN_BY_WEIGHT"] = "MEAN_BY_COUNT",
         on_nonfinite: Literal["keep", "skip", "raise"] = "skip",
         max_norm: float | None = None,
+        scaler: Any = None,
     ) -> None:
         self._parameters = check_parameters(params)
         self._forms = [form_of(parameter) for parameter in self._parameters]
         self._steps = check_count("steps", steps)
         self._max_norm = check_max_norm(max_norm)
+        self._scale = LossScale(scaler)
+        if self._scale.enabled and on_nonfinite == "skip":
+            on_nonfinite = "keep"
         # A gradient's layout is unknown until it arrives, and may change. Unused members cost nothing.
         members: dict[str, SparseSpec | DenseSpec] = {}
         for i, (size, dtype) in enumerate(self._forms):
@@ -118,12 +120,13 @@ class MicroBatchAccumulator:
         self._target = target
         self._target.low_memory(GROWTH)
         self._is_mean = reduction_type == "MEAN"
-        self._layouts: dict[int, str] = {}
+        self._touched: dict[int, tuple[int, Any]] = {}
+        """For "MEAN", by parameter: the number of its held dense gradients, and how many of them touch each row."""
         self._num_skipped = self._skipped_in_a_row = 0
         self._taken: GroupGradient | None = None
         """The round that has been taken but not yet put into `.grad`."""
         self._scaled: list[Any] | None = None
-        """Its gradients by parameter, once clipped. Clipping is in place, so a retry must not repeat it."""
+        """Its gradients by parameter, once rescaled and clipped in place, which a retry must not repeat."""
         self._members: set[str] = set()
         """The members that have a gradient in any held micro-batch."""
         self._handed_out = HandedOut()
@@ -148,11 +151,12 @@ class MicroBatchAccumulator:
         """The 2-norm of the last merged gradients before scaling; None without `max_norm`."""
         return self._total_norm
 
-    def step(self, *, weight: float = 1.0) -> bool:
+    def step(self, *, weight: SupportsFloat = 1.0) -> bool:
         """Move the gradients of a micro-batch in; after the last one, put the merged gradients into `.grad`.
 
         Args:
-            weight: weight of the micro-batch for ``"MEAN_BY_WEIGHT"``, such as its number of examples.
+            weight: weight of the micro-batch for ``"MEAN_BY_WEIGHT"``, such as its number of tokens: a number or a 0-d
+                tensor. With 0 it counts towards `steps` and adds nothing, even if its gradients are NaN.
 
         Returns:
             Whether merged gradients are in `.grad`. If not, each `.grad` is None. A parameter that got no gradient from
@@ -160,21 +164,24 @@ class MicroBatchAccumulator:
 
         Raises:
             InvalidArgumentError: no parameter has a gradient; a `.grad` still holds the previous merged one (zero them
-                after the optimizer's step); a parameter's shape or dtype has changed; or, with
-                ``on_nonfinite="raise"``, a gradient is not finite. Nothing has changed.
+                after the optimizer's step); a parameter's shape or dtype has changed; the `scaler` has unscaled
+                already; or, with ``on_nonfinite="raise"``, a gradient is not finite. Nothing has changed.
             InvalidDTypeError: a gradient does not have the dtype of its parameter (its `grad_dtype`). Nothing has
                 changed.
             ResourceExhaustedError: there is no memory. If the merge failed, the micro-batch has been moved in, and
                 `flush()` tries again; otherwise nothing has changed.
         """
         check_forms(self._parameters, self._forms)
-        gradients, layouts = self._collect()
+        if not self._members:
+            self._scale.begin()
+        gradients = self._collect()
+        touched = self._count_touched(gradients) if self._is_mean else {}
         receipt = self._group.apply(gradients, local_step=None, weight=weight)
         for parameter in self._parameters:
             parameter.grad = None
         self._handed_out.clear()
         if receipt:
-            self._layouts, self._skipped_in_a_row = layouts, 0
+            self._touched, self._skipped_in_a_row = touched, 0
             self._members.update(gradients)
             if receipt.num_accumulated == (self._steps + 1) // 2:
                 self._target.make_room()  # compact, so that the second half reuses the memory of the first
@@ -205,8 +212,7 @@ class MicroBatchAccumulator:
             self._taken = self._group.take(1, timeout=0)
         if self._scaled is None:
             merged = [self._merged(i, self._taken) for i in range(len(self._parameters))]
-            if self._max_norm is not None:
-                self._total_norm = scale_down([grad for grad in merged if grad is not None], self._max_norm)
+            self._rescale_and_clip([grad for grad in merged if grad is not None])
             self._scaled = merged
         on_devices = [
             None if grad is None else like_parameter(grad, parameter)
@@ -220,7 +226,21 @@ class MicroBatchAccumulator:
         self._taken = self._scaled = None
         if not self._group.num_accumulated():
             self._members.clear()
+            self._touched = {}
         return True
+
+    def _rescale_and_clip(self, gradients: list[Any]) -> None:
+        """Bring merged gradients to the scaler's current scale, and their unscaled norm down to `max_norm`."""
+        scale = self._scale.current()
+        if scale != self._scale.held:
+            for grad in gradients:
+                (grad._values() if grad.is_sparse else grad).mul_(scale / self._scale.held)
+        if self._max_norm is None:
+            return
+        self._total_norm = scale_down(gradients, self._max_norm * scale) / scale
+        if self._scale.enabled and not math.isfinite(self._total_norm):
+            # The scaler skips only the optimizers that have an overflow; the others must not step unclipped.
+            scale_down(list(filter(is_finite, gradients)), self._max_norm * scale)
 
     def _is_due(self) -> bool:
         """Tell whether enough micro-batches are held, or an interrupted merge has left a round."""
@@ -228,9 +248,10 @@ class MicroBatchAccumulator:
             self._taken is not None or self._group.num_accumulated() >= self._steps or self._group.num_undelivered > 0
         )
 
-    def _collect(self) -> tuple[dict[str, Any], dict[int, str]]:
-        """Return the gradients by member, and the member (dense or sparse) that each parameter uses."""
-        gradients, layouts = {}, dict(self._layouts)
+    def _collect(self) -> dict[str, Any]:
+        """Return the gradients by member, at the scale of those that are held."""
+        gradients = {}
+        factor = self._scale.held / self._scale.current()  # another optimizer's step may have updated the scaler
         for i, parameter in enumerate(self._parameters):
             grad = parameter.grad
             if grad is None or (self._is_mean and self._handed_out.is_untouched(i, grad)):
@@ -244,31 +265,41 @@ class MicroBatchAccumulator:
                 raise InvalidDTypeError(
                     f"params[{i}].grad: expected a gradient of {self._forms[i][1]}, got {grad.dtype}"
                 )
-            dense = grad.layout is torch.strided
-            member = _dense(i) if dense else _sparse(i)
-            if layouts.setdefault(i, member) != member and self._is_mean:
-                raise InvalidArgumentError(
-                    f"params[{i}].grad: expected the layout it had before, as reduction_type is 'MEAN'; "
-                    f"got {grad.layout}"
-                )
-            gradients[member] = grad.detach() if dense else grad
+            grad = grad.detach() if factor == 1 else grad.detach() * factor
+            if grad.layout is torch.strided or not grad.ndim:
+                gradients[_dense(i)] = as_dense(_dense(i), grad)
+            else:
+                gradients[_sparse(i)] = as_rows(_dense(i), grad)
         if not gradients:
             raise InvalidArgumentError("grad: expected a gradient in one parameter or more, got none; call backward()")
-        return gradients, layouts
+        return gradients
+
+    def _count_touched(self, gradients: dict[str, Any]) -> dict[int, tuple[int, Any]]:
+        """Return `_touched` with a micro-batch added. It is needed if a parameter gets sparse gradients, too."""
+        touched = dict(self._touched)
+        for i, (size, _) in enumerate(self._forms):
+            if size and _dense(i) in gradients:
+                number, rows = touched.get(i, (0, 0))
+                touched[i] = number + 1, rows + touched_rows(_dense(i), gradients[_dense(i)])
+        return touched
 
     def _merged(self, i: int, taken: GroupGradient) -> Any:
         """Return the merged gradient of a parameter, or None."""
-        size, _ = self._forms[i]
+        size, dtype = self._forms[i]
         dense = taken[_dense(i)]
         sparse = taken[_sparse(i)] if size else None
         if sparse is not None and not len(sparse.indices) and _sparse(i) not in self._members:
             sparse = None
         if _dense(i) in taken.untouched:
-            return None if sparse is None else as_sparse_tensor(sparse.indices, sparse.values, size)
-        grad = as_tensor(dense)
-        if sparse is not None:
-            grad = grad.index_add(0, torch.from_numpy(sparse.indices), as_tensor(sparse.values))
-        return grad
+            if sparse is not None:
+                return as_sparse_tensor(sparse.indices, sparse.values, size)
+            # It may have had only gradients of weight 0.
+            return torch.zeros(size, dtype=dtype, device="cpu") if _dense(i) in self._members else None
+        if sparse is None:
+            return as_tensor(dense)
+        if i in self._touched:
+            return _mean_by_row(as_tensor(dense), *self._touched[i], sparse)
+        return as_tensor(dense).index_add(0, torch.from_numpy(sparse.indices), as_tensor(sparse.values))
 
     def _count_skipped(self) -> None:
         self._num_skipped += 1
@@ -276,7 +307,7 @@ class MicroBatchAccumulator:
         if self._skipped_in_a_row == WARN_AFTER_SKIPPED:
             _logger.warning(
                 "%d micro-batches in a row had a NaN or an infinity in a gradient and were skipped; with a GradScaler, "
-                "call unscale_() before step() and update() after each micro-batch, so that it lowers its scale",
+                "pass it as scaler=, so that it learns of overflows and lowers its scale",
                 self._skipped_in_a_row,
             )
 
@@ -291,6 +322,16 @@ class MicroBatchAccumulator:
             f"<MicroBatchAccumulator of {len(self._parameters)} parameters: {self.num_accumulated()} of {self._steps} "
             f"micro-batches, {self._num_skipped} skipped>"
         )
+
+
+def _mean_by_row(dense: Any, num_dense: int, touched: Any, sparse: SparseGradient) -> Any:
+    """Combine the means of a parameter's dense and sparse gradients, dividing each row by all that touched it."""
+    wide = torch.promote_types(dense.dtype, torch.float64)
+    column = (-1, *[1] * (dense.ndim - 1))
+    ids, counts = torch.from_numpy(sparse.indices), torch.from_numpy(sparse.counts)
+    sums = (dense.to(wide) * num_dense).index_add_(0, ids, as_tensor(sparse.values).to(wide) * counts.view(column))
+    totals = torch.from_numpy(touched).index_add(0, ids, counts).clamp_(min=1)
+    return sums.div_(totals.view(column)).to(dense.dtype)
 
 
 def _dense(i: int) -> str:

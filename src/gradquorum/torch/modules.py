@@ -13,7 +13,8 @@ def module_specs(module: torch.nn.Module, reduction_type: Reduction = "MEAN") ->
     """Return the members of a group for the gradients of a module, by the names of its parameters.
 
     Tables of `Embedding` and `EmbeddingBag` with ``sparse=True`` get a `SparseSpec`, unless another kind of layer
-    shares them; other parameters get a `DenseSpec`. Those that are frozen are left out.
+    shares them; other parameters get a `DenseSpec`. Those that are frozen are left out. `apply_grad` accepts
+    dense and sparse gradients for either kind; the kind decides the layout of the merged gradient.
 
     Args:
         module: with parameters that have their shapes. It is not changed.

@@ -19,6 +19,7 @@ from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.api.internal import spec_of
 from gradquorum.core.dtypes import as_dtype
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.inputs.names import renamed
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.values.gradients import GroupGradient, SparseGradient
 
@@ -229,6 +230,7 @@ def _members_of(group: AbstractAccumulator[Any], params: Any) -> dict[str, Any]:
     elif not isinstance(params, Mapping):
         raise InvalidArgumentError(f"params: expected a mapping of members to parameters, got {type(params).__name__}")
     found = {}
+    params = renamed(params, spec_of(group).members)
     for name, spec in spec_of(group).members.items():
         if name not in params:
             raise InvalidArgumentError(

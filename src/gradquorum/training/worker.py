@@ -7,7 +7,7 @@ import logging
 import os
 from collections.abc import Callable, Iterator
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, SupportsFloat
 
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.internal import offer, spec_of, target_of
@@ -138,7 +138,7 @@ class ReplicaWorker:
             yield step
 
     def apply(
-        self, gradient: Any, *, weight: float = 1.0, copy: bool = True, timeout: float | None = None
+        self, gradient: Any, *, weight: SupportsFloat = 1.0, copy: bool = True, timeout: float | None = None
     ) -> ApplyReceipt:
         """Offer a gradient computed on the parameters of `step`.
 
@@ -146,7 +146,7 @@ class ReplicaWorker:
             gradient: for a group a mapping, as for `AccumulatorGroup.apply`; for a sparse accumulator anything that
                 `SparseConditionalAccumulator.apply_indexed_slices_grad` accepts, such as a tuple ``(indices, values)``;
                 for a dense one an array.
-            weight: for ``"MEAN_BY_WEIGHT"``, a finite number above 0.
+            weight: for ``"MEAN_BY_WEIGHT"``, a finite number of 0 or more, or a 0-d array or tensor.
             copy: False lends the values.
             timeout: seconds to wait for memory with ``on_full="block"``.
 

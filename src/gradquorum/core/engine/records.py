@@ -113,7 +113,7 @@ class SparseParts(NamedTuple):
         is_late = "is_late" in arrays
         if is_late and _array(arrays, "is_late", np.uint8, ndim=1, size=1)[0] != 1:
             raise InvalidArgumentError("is_late: expected 1, or no such array")
-        return cls(indices, rows, counts, _weight(arrays), parts, is_late)
+        return cls(indices, rows, counts, _weight(arrays, is_empty=not n), parts, is_late)
 
 
 class DenseParts(NamedTuple):
@@ -170,7 +170,7 @@ class DenseParts(NamedTuple):
             late_weight = float(_array(arrays, "late_weight", np.float64, ndim=1, size=1)[0])
             if not 0 < num_late <= carriers or not 0 < late_weight <= num_late:
                 raise InvalidArgumentError(f"num_late: got {num_late} of {carriers} with weight {late_weight}")
-        return cls(total, carriers, _weight(arrays), weighted, num_late, late_weight)
+        return cls(total, carriers, _weight(arrays, is_empty=not carriers), weighted, num_late, late_weight)
 
 
 def _width(spec: ReducerSpec, num_elements: int | None) -> int | None:
@@ -218,8 +218,8 @@ def _values(arrays: Arrays, name: str, spec: ReducerSpec, shape: tuple[int | Non
     return values.view(storage) if dtype == stored else values
 
 
-def _weight(arrays: Arrays) -> float:
+def _weight(arrays: Arrays, *, is_empty: bool) -> float:
     weight = float(_array(arrays, "weight", np.float64, ndim=1, size=1)[0])
-    if not weight > 0:
-        raise InvalidArgumentError(f"weight: expected a number above 0, got {weight}")
+    if not (weight > 0 or (weight == 0 and is_empty)):
+        raise InvalidArgumentError(f"weight: expected a number above 0, or 0 for an empty block, got {weight}")
     return weight

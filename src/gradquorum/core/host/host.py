@@ -214,8 +214,9 @@ class RoundHost:
         for i, (reducer, gradient) in enumerate(zip(self._reducers, gradients, strict=True)):
             weight, weight_dtype = 1.0, self._weight_dtypes[i]
             if weight_dtype is not None:
-                weight = round_weight(lateness * (options.weight if self._has_weight[i] else 1.0), weight_dtype)
-                vanishes = vanishes or weight == 0
+                own = options.weight if self._has_weight[i] else 1.0
+                weight = round_weight(lateness * own, weight_dtype)
+                vanishes = vanishes or (weight == 0 and own != 0)
             lend = options.lend or not gradient.borrowed  # what was converted for us need not be copied again
             values = gradient[:2] if isinstance(gradient, CheckedSparse) else gradient[:1]
             block = reducer.block(*values, weight=weight, lend=lend, check_finite=self._check_finite)

@@ -11,7 +11,7 @@ import numpy as np
 
 from gradquorum.core.dtypes import round_weight
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
-from gradquorum.core.inputs.arrays import as_integer
+from gradquorum.core.inputs.arrays import as_integer, as_real
 
 _NO_NUMBERS = (bool, np.bool_, np.timedelta64)
 """Numbers to Python, but not here. A duration in nanoseconds would be read as that many seconds."""
@@ -64,12 +64,13 @@ def check_sequence(worker: int | str | None, sequence: Any) -> int:
 
 def check_weight(weight: Any, dtypes: Sequence[Any]) -> float:
     """Return a gradient's weight, which each of the dtypes must be able to hold; without any it must be 1."""
-    if isinstance(weight, _NO_NUMBERS) or not isinstance(weight, (int, float, np.integer, np.floating)):
-        raise InvalidDTypeError(f"weight: expected a number, got {weight!r}")
+    weight = as_real("weight", weight)
     if not dtypes:
         if weight == 1:
             return 1.0
         raise InvalidArgumentError(f"weight: expected none unless reduction_type is 'MEAN_BY_WEIGHT', got {weight}")
+    if weight == 0:
+        return 0.0
     try:
         number = float(weight)
     except OverflowError:
@@ -77,7 +78,7 @@ def check_weight(weight: Any, dtypes: Sequence[Any]) -> float:
     for dtype in dtypes:
         rounded = round_weight(number, dtype)
         if not (math.isfinite(rounded) and rounded > 0):
-            raise InvalidArgumentError(f"weight: expected a finite number above 0 in {dtype.name}, got {weight}")
+            raise InvalidArgumentError(f"weight: expected 0, or a finite number above 0 in {dtype.name}, got {weight}")
     return number
 
 

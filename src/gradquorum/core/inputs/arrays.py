@@ -15,6 +15,9 @@ from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError, no_m
 from gradquorum.core.inputs.frameworks import check_concrete, from_torch, is_tensorflow, is_torch
 
 MAX_INT64 = 2**63 - 1
+_HASHES = "Ids have 63 bits: for hashes write {}, or take them modulo the rows of the table, if it declares them"
+HASHES_IN_ARRAY = _HASHES.format("`np.asarray(ids).astype(np.int64) & (2**63 - 1)`")
+_HASHES_IN_LIST = _HASHES.format("`[int(i) & (2**63 - 1) for i in ids]`")
 _NO_ARRAYS = (int, float, complex, list, tuple, range)
 """Types that are converted, not refused, when their dtype differs."""
 _KIND_RANK = {"b": 0, "u": 1, "i": 1, "f": 2, "c": 3}
@@ -205,7 +208,9 @@ def as_index_vector(indices: Any) -> NDArray[np.int64]:
     if array.dtype.kind == "u" and array.dtype.itemsize == 8:
         array = _cast(array, np.dtype(np.uint64))  # the caller's may change between check and use
         if array.size and int(array.max()) > MAX_INT64:
-            raise InvalidArgumentError(f"indices: expected ids up to {MAX_INT64}, got {int(array.max())}")
+            raise InvalidArgumentError(
+                f"indices: expected ids up to {MAX_INT64}, got {int(array.max())}. {HASHES_IN_ARRAY}"
+            )
         return array.view(np.int64)
     try:
         return np.array(array, np.int64, order="C")
@@ -219,11 +224,11 @@ def _integers(sequence: Any, fallback: NDArray[Any]) -> NDArray[Any]:
     except TypeError:
         return fallback
     if max(numbers) > MAX_INT64:
-        raise InvalidArgumentError(f"indices: expected ids up to {MAX_INT64}, got {max(numbers)}")
+        raise InvalidArgumentError(f"indices: expected ids up to {MAX_INT64}, got {max(numbers)}. {_HASHES_IN_LIST}")
     least = min(numbers)
     if least < -MAX_INT64 - 1:
         raise InvalidArgumentError(
-            f"index of slice {numbers.index(least)} is negative: expected 0 or more, got {least}"
+            f"index of slice {numbers.index(least)} is negative: expected 0 or more, got {least}. {_HASHES_IN_LIST}"
         )
     return np.array(numbers, np.int64)
 
@@ -248,6 +253,26 @@ def as_integer(what: str, number: Any, remedy: str = "write one integer") -> int
     if not -MAX_INT64 - 1 <= number <= MAX_INT64:
         raise InvalidArgumentError(f"{what}: expected an int64, got {number}")
     return int(number)
+
+
+def as_real(what: str, number: Any) -> int | float:
+    """Return a real scalar as a Python number. It may be a 0-d array or tensor of any framework and device.
+
+    Raises:
+        InvalidDTypeError: it is no real number.
+        InvalidArgumentError: it is no scalar, or has no value yet.
+    """
+    if isinstance(number, (int, float)) and not isinstance(number, bool):
+        return number
+    if hasattr(number, "dtype"):
+        array = _as_array(what, number.detach() if is_torch(number) else number)[0]
+        if array.ndim:
+            raise InvalidArgumentError(
+                f"{what}: expected one number, got an array of shape {list(array.shape)}; write its .sum()"
+            )
+        if array.dtype.kind != "b" and _kind_rank(array.dtype) in (1, 2):
+            return int(array) if _kind_rank(array.dtype) == 1 else float(array)
+    raise InvalidDTypeError(f"{what}: expected a number, got {number!r}")
 
 
 def as_dims(what: str, dims: Any, *, unknown: tuple[Any, ...]) -> tuple[int | None, ...]:

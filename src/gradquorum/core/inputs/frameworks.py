@@ -113,7 +113,7 @@ def _split_torch(what: str, tensor: Any) -> tuple[Any, Any, Any]:
     torch = sys.modules["torch"]
     _check_no_parameter(what, tensor)
     if tensor.layout is not torch.sparse_coo:
-        advice = "write grad.to_sparse(1) to pick its rows that are not zero, or make the embedding with sparse=True"
+        advice = "write grad.to_sparse(1) to pick its rows that are not zero, or call gradquorum.torch.apply_grad"
         if tensor.layout is not torch.strided:
             advice = "write grad.to_dense().to_sparse(1) to make one"
         raise InvalidArgumentError(
@@ -122,7 +122,7 @@ def _split_torch(what: str, tensor: Any) -> tuple[Any, Any, Any]:
     if tensor.sparse_dim() != 1:
         raise InvalidArgumentError(
             f"{what}: expected a sparse tensor with one sparse dimension, the rows, got {tensor.sparse_dim()}; "
-            "write grad.to_dense().to_sparse(1) to make one"
+            "write grad.to_dense().to_sparse(1) to make one, or call gradquorum.torch.apply_grad"
         )
     if tensor.requires_grad:
         tensor = tensor.detach()

@@ -10,7 +10,8 @@ import numpy as np
 
 from gradquorum.core.errors import InvalidArgumentError, no_memory
 from gradquorum.core.inputs.arrays import as_dims
-from gradquorum.core.inputs.frameworks import split_sparse
+from gradquorum.core.inputs.frameworks import is_torch, split_sparse
+from gradquorum.core.inputs.names import renamed
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.inputs.validation import (
     CheckedDense,
@@ -32,6 +33,9 @@ def check_group(members: Mapping[str, SparseSpec | DenseSpec], gradients: Any) -
             f"gradients: expected a mapping, got {type(gradients).__name__}; a group takes a mapping by member"
         )
     unknown = [member for member in gradients if member not in members]
+    if unknown and is_torch(gradients[unknown[0]]):
+        gradients = renamed(gradients, members)
+        unknown = [member for member in gradients if member not in members]
     if unknown:
         raise InvalidArgumentError(f"gradients: expected members {list(members)}, got {unknown[0]!r}")
     left_out = gradients.untouched if isinstance(gradients, GroupGradient) else ()

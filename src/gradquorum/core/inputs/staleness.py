@@ -19,6 +19,7 @@ from typing import Any, Literal, NoReturn
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_count
+from gradquorum.core.inputs.arrays import as_real
 
 
 class AbstractStaleness:
@@ -182,6 +183,8 @@ class Weighted(AbstractStaleness):
         if lag == 0:
             return 1.0
         weight = self._function(lag)
+        if getattr(weight, "ndim", None) == 0:
+            weight = as_real("staleness", weight)
         if isinstance(weight, bool) or not isinstance(weight, numbers.Real) or not 0 <= weight <= 1:
             raise InvalidArgumentError(
                 f"staleness: expected a weight above 0 and at most 1 for lag {lag}, got {weight!r}"

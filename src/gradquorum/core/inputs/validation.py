@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
-from gradquorum.core.inputs.arrays import as_contiguous, as_dims, as_index_vector, as_integer, as_values, check_order
+from gradquorum.core.inputs.arrays import (
+    HASHES_IN_ARRAY,
+    as_contiguous,
+    as_dims,
+    as_index_vector,
+    as_integer,
+    as_values,
+    check_order,
+)
 from gradquorum.core.inputs.frameworks import is_torch
 from gradquorum.core.inputs.specs import MAX_BYTES, DenseSpec, SparseSpec
 
@@ -66,6 +74,23 @@ def check_step(local_step: Any, remedy: str = "write the step of the whole gradi
 def empty_sparse(spec: SparseSpec) -> CheckedSparse:
     """Return the gradient of a table that a gradient does not touch."""
     return CheckedSparse(np.empty(0, np.int64), np.empty(0, spec.dtype), None, borrowed=False)
+
+
+def without_weighted(members: Iterable[SparseSpec | DenseSpec], gradients: CheckedGradient) -> CheckedGradient:
+    """Return a gradient of weight 0 with its weighted parts made empty.
+
+    Multiplying by 0 would keep NaNs, and a round of such gradients alone would divide by 0.
+    """
+    return [
+        _emptied(part) if spec.reduction_type == "MEAN_BY_WEIGHT" and part.late_error is None else part
+        for spec, part in zip(members, gradients, strict=True)
+    ]
+
+
+def _emptied(part: CheckedSparse | CheckedDense) -> CheckedSparse | CheckedDense:
+    if isinstance(part, CheckedDense):
+        return CheckedDense(None)
+    return CheckedSparse(np.empty(0, np.int64), part.values[:0].copy(), part.row_shape, borrowed=False)
 
 
 def check_sparse(
@@ -185,13 +210,13 @@ def _check_range(where: str, ids: NDArray[np.int64], rows: int | None) -> None:
         i = int(np.argmax(ids >= rows))
         raise InvalidArgumentError(
             f"{where}Shape mismatch: index of slice {i} exceeded limits of shape; index is {ids[i]} exceeded {rows}"
-            f"; {_ids_allowed(rows)}"
+            f"; {_ids_allowed(rows)}{f'. {HASHES_IN_ARRAY}' if ids.min() < -1 else ''}"
         )
     if int(ids.min()) < 0:
         i = int(np.argmax(ids < 0))
         raise InvalidArgumentError(
             f"{where}index of slice {i} is negative: expected 0 or more, got {ids[i]}; leave out "
-            "the ids and rows of padding"
+            f"the ids and rows of padding. {HASHES_IN_ARRAY}"
         )
 
 
@@ -263,7 +288,8 @@ def _is_sparse(value: Any) -> bool:
 def _sparse_error(where: str, value: Any) -> InvalidArgumentError:
     got = "tensor, got one of layout sparse_coo" if is_torch(value) else "array, got a sparse gradient"
     advice = "this member is dense: declare it with SparseSpec" if where else "make a SparseConditionalAccumulator"
-    return InvalidArgumentError(f"{where}grad: expected a dense {got}; {advice}, or give the whole array")
+    other = "call gradquorum.torch.apply_grad, which converts it" if is_torch(value) else "give the whole array"
+    return InvalidArgumentError(f"{where}grad: expected a dense {got}; {advice}, or {other}")
 
 
 def _dense_error(where: str, expected: Dims, got: Dims) -> str:

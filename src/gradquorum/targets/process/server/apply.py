@@ -88,7 +88,11 @@ def _judge(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt 
         m.check(message.sequence is None, "expected a worker beside the sequence")
     for dtype in hosted.weight_dtypes:
         rounded = round_weight(message.weight, dtype)
-        m.check(math.isfinite(rounded) and rounded > 0, "expected a finite weight above 0")
+        m.check(message.weight == 0 or (math.isfinite(rounded) and rounded > 0), "expected a finite weight, 0 or more")
+    if message.weight == 0:  # rows would be divided by a total weight of 0
+        for spec, part in zip(hosted.members, message.parts, strict=False):
+            is_empty = part.shape is None or part.num_rows == 0 or part.late_error is not None
+            m.check(is_empty or spec.reduction_type != "MEAN_BY_WEIGHT", "expected no values with a weight of 0")
     lend = False
     if message.block is not None and len(memory) >= LEND_FROM_BYTES and peer.buffers.admit_loan():
         lend = is_lent(hosted.members, message.parts)

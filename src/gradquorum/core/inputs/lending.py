@@ -1,0 +1,39 @@
+"""Detection of memory that is unsafe to borrow."""
+
+from __future__ import annotations
+
+import mmap
+from typing import Any
+
+import numpy as np
+
+from gradquorum.core.engine import TENSOR_MEMORY
+from gradquorum.core.inputs.frameworks import is_torch
+from gradquorum.core.inputs.validation import CheckedGradient, CheckedSparse
+
+
+def can_lend_all(gradients: CheckedGradient) -> bool:
+    """Tell whether every part of a gradient that is in the caller's memory can be lent."""
+    borrowed = (part for part in gradients if part.borrowed)
+    return all(can_lend(part.values if isinstance(part, CheckedSparse) else part.value) for part in borrowed)
+
+
+def can_lend(values: Any) -> bool:
+    """Tell whether this is an array whose memory stays valid for as long as it is referenced.
+
+    PyTorch moves a tensor's storage when it is sent to another process. A mapping (`SharedMemory`, `np.memmap`) can be
+    closed and a bytearray resized, unless a memoryview pins it.
+    """
+    if not isinstance(values, np.ndarray):
+        return False
+    owner: Any = values
+    while True:
+        if isinstance(owner, memoryview) and isinstance(owner.obj, (np.ndarray, *TENSOR_MEMORY)):
+            owner = owner.obj
+        if is_torch(owner) or isinstance(owner, (mmap.mmap, bytearray, *TENSOR_MEMORY)):
+            return False
+        if type(owner).__name__ == "PyCapsule" and "dltensor" in repr(owner):  # DLPack hides who owns it
+            return False
+        owner = getattr(owner, "base", None)
+        if owner is None:
+            return True

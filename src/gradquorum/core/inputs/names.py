@@ -1,0 +1,41 @@
+"""Matching of parameter names across PyTorch's wrappers, such as `torch.compile` and `DistributedDataParallel`."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Mapping
+from typing import Any
+
+_ANYWHERE = frozenset(
+    {"_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module", "_forward_module", "_original_module"}
+)
+"""Components that only wrappers add, also around a single layer."""
+_LEADING = frozenset({"module", "_module"})
+"""Components that a model may have itself. They count as a wrapper's only in front of all names."""
+
+
+def renamed(given: Mapping[Any, Any], known: Mapping[Any, Any]) -> Mapping[Any, Any]:
+    """Return `given` under the keys of `known`, where the two differ only by wrappers. Other keys stay as they are."""
+    if given.keys() <= known.keys() or not all(isinstance(name, str) for name in (*given, *known)):
+        return given
+    return dict(zip(_matches(tuple(given), tuple(known)), given.values(), strict=True))
+
+
+@functools.lru_cache(maxsize=32)
+def _matches(given: tuple[str, ...], known: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the known name for each given one, removing as few wrappers as give the most matches."""
+    candidates = [given]
+    for theirs in _unwrapped(known):
+        by_path = dict(zip(theirs, known, strict=True))
+        if len(by_path) == len(known):
+            candidates += [tuple(map(by_path.get, ours, given)) for ours in _unwrapped(given)]
+    unambiguous = (names for names in candidates if len(set(names)) == len(given))
+    return max(unambiguous, key=lambda names: len(set(names).intersection(known)))
+
+
+def _unwrapped(names: tuple[str, ...]) -> list[list[tuple[str, ...]]]:
+    """Return the names as paths: with all leading wrappers, then with one fewer, and so on."""
+    levels = [[tuple(part for part in name.split(".") if part not in _ANYWHERE) for name in names]]
+    while len(heads := {path[:1] for path in levels[-1]}) == 1 and _LEADING.intersection(*heads):
+        levels.append([path[1:] for path in levels[-1]])
+    return levels

@@ -1,0 +1,73 @@
+"""Conversion between the layouts of gradients. PyTorch picks one in each backward pass; a member's kind is fixed."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.inputs.frameworks import from_torch
+from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
+
+
+def for_member(what: str, grad: Any, spec: SparseSpec | DenseSpec | None) -> Any:
+    """Return a dense or sparse COO gradient in a form that the member accepts. Others are left to its validation."""
+    if isinstance(spec, DenseSpec):
+        return as_dense(what, grad)
+    return grad if spec is None else as_rows(what, grad)
+
+
+def as_dense(what: str, grad: Any) -> Any:
+    """Return a sparse COO gradient as a dense one."""
+    if not grad.is_sparse:
+        return grad
+    indices, values = _entries(what, grad)
+    return _summed(indices, values, grad.shape)
+
+
+def as_rows(what: str, grad: Any) -> Any:
+    """Return a gradient as whole rows with their ids. A dense one touches the rows that are not all zero."""
+    if not grad.ndim or (grad.is_sparse and grad.sparse_dim() == 1):
+        return grad
+    if grad.is_sparse and grad.sparse_dim():  # single numbers, as from `torch.gather(sparse_grad=True)`
+        (ids, *columns), values = _entries(what, grad)
+        ids, places = torch.unique(ids, return_inverse=True)
+        return ids, _summed([places, *columns], values, (len(ids), *grad.shape[1:])), tuple(grad.shape)
+    grad = as_dense(what, grad)
+    if grad.layout is not torch.strided:
+        return grad
+    ids = np.flatnonzero(touched_rows(what, grad))
+    return ids, grad.detach()[torch.from_numpy(ids)], tuple(grad.shape)
+
+
+def touched_rows(what: str, grad: Any) -> NDArray[np.bool_]:
+    """Tell for each row of a dense gradient whether it has a number other than 0; a NaN is one."""
+    array, _ = from_torch(what, grad)
+    return np.asarray((array != 0).any(axis=tuple(range(1, array.ndim))))
+
+
+def _entries(what: str, grad: Any) -> tuple[list[Any], Any]:
+    """Return the indices for each sparse dimension, and the values. PyTorch does not check the indices by default."""
+    grad = grad.detach()
+    indices, _ = from_torch(f"{what}.indices", grad._indices())
+    from_torch(f"{what}.values", grad._values()[:1])  # raises if they have no memory
+    for dim, (each, size) in enumerate(zip(indices, grad.shape, strict=False)):
+        if len(each) and not 0 <= each.min() <= each.max() < size:
+            raise InvalidArgumentError(
+                f"{what}: expected indices from 0 to {size - 1} in dim {dim}, got {each.min()} to {each.max()}"
+            )
+    return [torch.from_numpy(each) for each in indices], grad._values().cpu()
+
+
+def _summed(indices: list[Any], values: Any, shape: Any) -> Any:
+    """Return a dense tensor with the sums of the values at their indices. Half precision is rounded once."""
+    wide = values.float() if values.dtype in (torch.float16, torch.bfloat16) else values
+    if not indices:
+        return wide.sum(0).to(values.dtype)
+    sums = wide.new_zeros(shape)
+    places = torch.from_numpy(np.ravel_multi_index([each.numpy() for each in indices], shape[: len(indices)]))
+    sums.flatten(0, len(indices) - 1).index_add_(0, places, wide)
+    return sums.to(values.dtype)
