@@ -16,8 +16,8 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_choice, check_count
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.jax.gradients import narrow_and_pad
-from gradquorum.jax.row_steps import Leaf, find_owners, step_rows
-from gradquorum.jax.tracing import is_tracing
+from gradquorum.jax.row_steps import Leaf, RowStepper
+from gradquorum.jax.tracing import is_tracing, shape_only_counter
 from gradquorum.jax.windows import Form, Window, as_matrix, check_layout, is_sparse, leaf_of, zero_gradient
 
 T = TypeVar("T")
@@ -50,10 +50,10 @@ class MultiStepsState(NamedTuple):
 class MultiSteps:
     """Passes on the mean of every `steps` gradients, in the style of `optax.MultiSteps`.
 
-    Gradients of embeddings are BCOO matrices (`as_bcoo`). Memory is proportional to their distinct rows, and a dense
-    gradient of the table is never created. The inner transformation sees only the merged rows of an embedding, with the
-    same rows of the parameters and of its own state. So only touched rows are changed, as with
-    `torch.optim.SparseAdam`.
+    Gradients of embeddings are BCOO matrices (`as_bcoo`). Only touched rows of an embedding and of its optimizer state
+    are changed, as with `torch.optim.SparseAdam`; they change as they would with a dense gradient. A row-wise
+    transformation, such as Adam, sees only those rows, so a dense gradient of the table is never created. One that
+    depends on the size of a table or on all its rows, such as LAMB, gets whole tables, which is logged once.
 
     Args:
         inner: the transformation that steps with the merged gradients: an `optax.GradientTransformation`, or any object
@@ -63,8 +63,7 @@ class MultiSteps:
             number of gradients that touched it, ``"SUM"`` does not divide.
         on_nonfinite: ``"skip"`` drops a gradient with a NaN or an infinity; it counts in the state's `num_skipped` and
             not towards `steps`. ``"raise"`` refuses it, ``"keep"`` keeps it.
-        size: for functions that JAX traces, the most rows that a merged gradient of one embedding may have. There the
-            transformation also sees rows of zeros, as many as are missing.
+        size: for functions that JAX traces, the most rows that a merged gradient of one embedding may have.
 
     Raises:
         InvalidArgumentError: an argument is invalid.
@@ -108,17 +107,18 @@ class MultiSteps:
     def init(self, params: Any) -> MultiStepsState:
         """Return the state before the first gradient.
 
-        Do not call it in a traced function, whose runs would share one window.
+        Do not call it in a compiled function, whose runs would share one window. `jax.eval_shape` works, as for the
+        target of a restore.
 
         Raises:
-            InvalidArgumentError: JAX traces the call.
+            InvalidArgumentError: JAX compiles the call.
         """
+        one, two, three = (jnp.zeros((), jnp.int32) for _ in range(3))  # an array each: the state may be donated
         if is_tracing(params):
-            raise InvalidArgumentError(
+            one = shape_only_counter(
                 "init: expected a call outside of traced functions, whose runs would share one window; "
                 "call it before, and give the function the state"
             )
-        one, two, three = (jnp.zeros((), jnp.int32) for _ in range(3))  # an array each: the state may be donated
         return MultiStepsState(one, two, three, self._inner.init(params), Window(params))
 
     def update(
@@ -147,16 +147,16 @@ class MultiSteps:
         form = self._form_of(state.window, layout, structure)
         gradients = [leaf for _, leaf in leaves]
         if is_tracing(gradients):
-            accepted, held, due, merged = self._exchange(state.window, form, gradients)
+            accepted, held, due, merged = self._exchange(state, form, gradients)
             state = state._replace(mini_step=held, num_skipped=state.num_skipped + jnp.where(accepted, 0, 1))
-            return self._advance(due, merged, form, structure, state, params, extra)
-        jax.block_until_ready(state.mini_step)  # a jitted update may not have reached the window yet
+            return self._advance(due, merged, form, state, params, extra)
+        state.window.check_state(state.mini_step)  # also waits for a jitted update that is still running
         accepted, due = self._hold(state.window, form, gradients)
         state = state._replace(num_skipped=state.num_skipped + (0 if accepted else 1))
         if due:
-            return self._step(structure, state, params, extra)
-        state = state._replace(mini_step=jnp.asarray(state.window.num_held, jnp.int32))
-        return self._advance(False, [zero_gradient(leaf, 0) for leaf in layout], form, structure, state, params, extra)
+            return self._step(state, params, extra)
+        state = state._replace(mini_step=jnp.asarray(state.window.report()))
+        return self._advance(False, [zero_gradient(leaf, 0) for leaf in layout], form, state, params, extra)
 
     def flush(self, state: MultiStepsState, params: Any = None, **extra: Any) -> tuple[Any, MultiStepsState]:
         """Let the inner transformation step with the gradients held now, divided by their own number.
@@ -175,7 +175,7 @@ class MultiSteps:
         jax.block_until_ready(state.mini_step)  # a jitted update may not have reached the window yet
         if window.form is None or not (window.num_held or window.form.group.num_undelivered):
             raise InvalidArgumentError("flush: expected gradients that are held, got none")
-        return self._step(jax.tree.structure(window.params), state, params, extra)
+        return self._step(state, params, extra)
 
     def _make_group(self, layout: list[Leaf]) -> AccumulatorGroup:
         members: dict[str, SparseSpec | DenseSpec] = {}
@@ -189,8 +189,7 @@ class MultiSteps:
         if window.form is not None:
             check_layout(window.form.layout, layout)
             return window.form
-        owners = find_owners(self._inner, layout, structure, window.params)
-        return Form(layout, owners, self._make_group(layout))
+        return Form(layout, RowStepper(self._inner, layout, structure, window.params), self._make_group(layout))
 
     def _hold(self, window: Window, form: Form, gradients: list[Any]) -> tuple[bool, bool]:
         """Hold a gradient. Return whether it was accepted, and whether a step is due."""
@@ -198,23 +197,24 @@ class MultiSteps:
         assert window.form is not None
         return accepted, window.num_held >= self._steps or window.form.group.num_undelivered > 0
 
-    def _exchange(self, window: Window, form: Form, gradients: list[Any]) -> tuple[Any, Any, Any, list[Any]]:
+    def _exchange(self, state: MultiStepsState, form: Form, gradients: list[Any]) -> tuple[Any, Any, Any, list[Any]]:
         """Hold a gradient of a traced function.
 
         Return whether it was accepted, the number held, whether a step is due, and the merged gradients.
         """
-        size = self._size
+        window, size = state.window, self._size
         if size is None and any(leaf.sparse for leaf in form.layout):
             raise InvalidArgumentError("size: expected MultiSteps(..., size=...) in a traced function, got None")
         none = [zero_gradient(leaf, size or 0) for leaf in form.layout]
 
-        def exchange(gradients: list[Any]) -> tuple[Any, Any, Any, list[Any]]:
+        def exchange(mini_step: Any, gradients: list[Any]) -> tuple[Any, Any, Any, list[Any]]:
+            window.check_state(mini_step)
             accepted, due = self._hold(window, form, gradients)
             merged = self._take(window, lambda merged: merged, size) if due else none
-            return np.bool_(accepted), np.int32(window.num_held), np.bool_(due), merged
+            return np.bool_(accepted), window.report(), np.bool_(due), merged
 
         results = (np.bool_(0), np.int32(0), np.bool_(0), none)
-        accepted, held, due, merged = io_callback(exchange, results, gradients, ordered=True)
+        accepted, held, due, merged = io_callback(exchange, results, state.mini_step, gradients, ordered=True)
         return accepted, held, due, merged
 
     def _take(self, window: Window, use: Callable[[list[Any]], T], size: int | None = None) -> T:
@@ -231,24 +231,24 @@ class MultiSteps:
 
         return take_as(group, 1, 0.0, False, build)
 
-    def _step(self, structure: Any, state: MultiStepsState, params: Any, extra: Any) -> tuple[Any, MultiStepsState]:
+    def _step(self, state: MultiStepsState, params: Any, extra: Any) -> tuple[Any, MultiStepsState]:
         """Step the inner transformation with the held gradients. If it raises, they stay held."""
         form = state.window.form
         assert form is not None
 
         def use(merged: list[Any]) -> tuple[Any, MultiStepsState]:
-            return self._advance(True, jax.tree.map(jax.device_put, merged), form, structure, state, params, extra)
+            return self._advance(True, jax.tree.map(jax.device_put, merged), form, state, params, extra)
 
         updates, state = self._take(state.window, use)
-        return updates, state._replace(mini_step=jnp.asarray(state.window.num_held, jnp.int32))
+        return updates, state._replace(mini_step=jnp.asarray(state.window.report()))
 
     def _advance(
-        self, due: Any, merged: list[Any], form: Form, structure: Any, state: MultiStepsState, params: Any, extra: Any
+        self, due: Any, merged: list[Any], form: Form, state: MultiStepsState, params: Any, extra: Any
     ) -> tuple[Any, MultiStepsState]:
         """Step the inner transformation with the merged gradients if a step is due; else return zero updates."""
 
         def step(merged: list[Any], inner_state: Any) -> tuple[list[Any], Any]:
-            return step_rows(self._inner, form, merged, structure, inner_state, params, extra)
+            return form.stepper.step(self._inner, merged, inner_state, params, extra)
 
         def rest(merged: list[Any], inner_state: Any) -> tuple[list[Any], Any]:
             changes, _ = jax.eval_shape(step, merged, inner_state)
@@ -263,4 +263,4 @@ class MultiSteps:
             for leaf, each, change in zip(form.layout, merged, changes, strict=True)
         ]
         state = state._replace(gradient_step=state.gradient_step + jnp.where(due, 1, 0), inner_state=inner_state)
-        return structure.unflatten(updates), state
+        return form.stepper.structure.unflatten(updates), state

@@ -1,7 +1,8 @@
-"""Row-wise optimizer steps: an optax transformation sees only the touched rows of a table and of its state."""
+"""Optimizer steps that change only the touched rows of a table and of its state."""
 
 from __future__ import annotations
 
+import logging
 from typing import Any, NamedTuple
 
 import jax
@@ -10,6 +11,9 @@ from jax.experimental.sparse import BCOO
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.jax.gradients import id_dtype
+from gradquorum.jax.row_wise import Role, is_row_wise
+
+_logger = logging.getLogger("gradquorum")
 
 
 class Leaf(NamedTuple):
@@ -21,8 +25,11 @@ class Leaf(NamedTuple):
     sparse: bool
 
 
-def find_owners(inner: Any, layout: list[Leaf], structure: Any, params: Any) -> dict[int, int]:
-    """Find the leaves of the inner state that have a row for each row of an embedding: they grow with it.
+class RowStepper:
+    """Steps a transformation with gradients of which some are rows of tables.
+
+    A row-wise transformation gets those rows in place of the tables. Any other gets whole tables with dense gradients,
+    and only the touched rows of its results are kept.
 
     Args:
         inner: the transformation.
@@ -30,83 +37,150 @@ def find_owners(inner: Any, layout: list[Leaf], structure: Any, params: Any) -> 
         structure: the tree that they are the leaves of.
         params: the parameters' shapes and dtypes.
 
-    Returns:
-        For each such leaf of the inner state, which of the gradients it belongs to.
-
     Raises:
-        InvalidArgumentError: the gradients do not belong to the parameters, or a leaf grows in another way.
+        InvalidArgumentError: the gradients do not belong to the parameters, or the state has no rows to pick.
     """
-    try:
-        shapes = structure.flatten_up_to(params)
-    except ValueError as error:
-        raise InvalidArgumentError(f"updates: expected a tree like that of the parameters: {error}") from error
-    for leaf, param in zip(layout, shapes, strict=True):
-        if getattr(param, "shape", None) != leaf.shape:
-            raise InvalidArgumentError(f"{leaf.name}: expected a gradient of the shape of {param}, got {leaf.shape}")
 
-    def state_leaves(of: list[Any]) -> list[Any]:
-        return list(jax.tree.leaves(jax.eval_shape(inner.init, structure.unflatten(of))))
+    def __init__(self, inner: Any, layout: list[Leaf], structure: Any, params: Any) -> None:
+        self._inner = inner
+        self._layout = layout
+        self.structure = structure
+        self._owners = self._find_owners(self._leaves_of(params))
+        """Maps each per-row leaf of the inner state to the index of its table's gradient."""
+        self._is_row_wise: dict[Any, bool] = {}
+        """By the shapes of a call: a mask may pick by any size."""
+        self._has_warned = False
 
-    owners: dict[int, int] = {}
-    before = state_leaves(shapes)
-    for i, leaf in enumerate(layout):
-        if not leaf.sparse:
-            continue
-        num_rows, *row = leaf.shape
-        for rows in (num_rows + 1, 1):  # one row more, and few: a state may be factored from some size on
-            others = [*shapes[:i], jax.ShapeDtypeStruct((rows, *row), shapes[i].dtype), *shapes[i + 1 :]]
-            for k, (one, other) in enumerate(zip(before, state_leaves(others), strict=True)):
-                if one.shape == other.shape and owners.get(k) != i:
-                    continue
-                if one.shape[:1] != (num_rows,) or other.shape != (rows, *one.shape[1:]):
-                    raise InvalidArgumentError(
-                        f"{leaf.name}: expected an inner transformation whose state has a row for each row of the "
-                        f"parameter, or does not depend on it; got a state of shape {one.shape}, and of {other.shape} "
-                        f"for {rows} rows. Adafactor's, for one, is factored: give it min_dim_size_to_factor above "
-                        "the table's size, and use it outside jit"
-                    )
-                owners[k] = i
-    return owners
+    def step(self, inner: Any, merged: list[Any], inner_state: Any, params: Any, extra: Any) -> tuple[list[Any], Any]:
+        """Return the updates of the merged rows and arrays, and the whole new state.
 
+        Args:
+            inner: the transformation. A state may go on with another one, as for a new learning rate.
+            merged: `(ids, rows)` for each sparse gradient, arrays for the others.
+            inner_state: the whole state.
+            params: the whole parameters, or None.
+            extra: further arguments of the transformation.
+        """
+        if inner is not self._inner:
+            self._inner, self._is_row_wise = inner, {}
+        ids = [each[0] if leaf.sparse else None for leaf, each in zip(self._layout, merged, strict=True)]
+        values = [each[1] if leaf.sparse else each for leaf, each in zip(self._layout, merged, strict=True)]
+        states, state_structure = jax.tree.flatten(inner_state)
+        state_ids = [ids[self._owners[k]] if k in self._owners else None for k in range(len(states))]
+        others = states if params is None else states + self._leaves_of(params)
+        other_ids = state_ids if params is None else state_ids + ids
 
-def step_rows(
-    inner: Any, form: Any, merged: list[Any], structure: Any, inner_state: Any, params: Any, extra: Any
-) -> tuple[list[Any], Any]:
-    """Step with rows in place of tables: of gradients, of parameters and of the inner state.
-
-    Args:
-        inner: the transformation.
-        form: has the `layout` of the gradients, and the `owners` of leaves of the inner state.
-        merged: `(ids, rows)` for each sparse gradient, arrays for the others.
-        structure: the tree that they are the leaves of.
-        inner_state: the whole state.
-        params: the whole parameters, or None.
-        extra: further arguments of the transformation.
-
-    Returns:
-        The updates of those rows and arrays, and the whole new state.
-    """
-    ids = [each[0] if leaf.sparse else None for leaf, each in zip(form.layout, merged, strict=True)]
-    values = [each[1] if leaf.sparse else each for leaf, each in zip(form.layout, merged, strict=True)]
-    if params is not None:
-        leaves = structure.flatten_up_to(params)
-        params = structure.unflatten([_rows(leaf, at) for leaf, at in zip(leaves, ids, strict=True)])
-    tables, state_structure = jax.tree.flatten(inner_state)
-    at_of = [ids[form.owners[k]] if k in form.owners else None for k in range(len(tables))]
-    rows = [_rows(table, at) for table, at in zip(tables, at_of, strict=True)]
-    updates, new_state = inner.update(structure.unflatten(values), state_structure.unflatten(rows), params, **extra)
-    changes = structure.flatten_up_to(updates)
-    for leaf, value, change in zip(form.layout, values, changes, strict=True):
-        if change.shape != value.shape:
-            raise InvalidArgumentError(
-                f"{leaf.name}: expected an inner transformation that returns the shape it gets, {value.shape}, "
-                f"got {change.shape}"
+        def update(*arrays: Any) -> tuple[list[Any], list[Any]]:
+            gradients, rest = arrays[: len(values)], arrays[len(values) :]
+            updates, new_state = inner.update(
+                self.structure.unflatten(gradients),
+                state_structure.unflatten(rest[: len(states)]),
+                None if params is None else self.structure.unflatten(rest[len(states) :]),
+                **extra,
             )
-    tables = [
-        each if at is None else jnp.asarray(table).at[at].set(each, mode="drop")
-        for table, at, each in zip(tables, at_of, state_structure.flatten_up_to(new_state), strict=True)
-    ]
-    return changes, state_structure.unflatten(tables)
+            changes = self.structure.flatten_up_to(updates)
+            self._check_shapes(gradients, changes)
+            return changes, state_structure.flatten_up_to(new_state)
+
+        rows = [*values, *map(_rows, others, other_ids)]
+        if self._takes_rows(update, rows, others, other_ids, extra):
+            changes, new_states = update(*rows)
+        else:
+            changes, new_states = update(*map(_dense, self._layout, values, ids), *others)
+            changes, new_states = list(map(_rows, changes, ids)), list(map(_rows, new_states, state_ids))
+        return changes, state_structure.unflatten(map(_with_rows, states, state_ids, new_states))
+
+    def _takes_rows(self, update: Any, rows: list[Any], others: list[Any], other_ids: list[Any], extra: Any) -> bool:
+        """Tell whether `update` may be called with `rows`. The first time that it may not, log the cost."""
+        if not any(leaf.sparse for leaf in self._layout):
+            return True
+        key = tuple(map(jnp.shape, rows)), tuple(extra)
+        if key not in self._is_row_wise:
+            roles: list[Role] = ["gradient" if leaf.sparse else "other" for leaf in self._layout]
+            roles += ["other" if ids is None else "rows" for ids in other_ids]
+            gradients = [jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in self._layout]
+            self._is_row_wise[key] = is_row_wise(update, roles, gradients + others, rows)
+        if not self._is_row_wise[key] and not self._has_warned:
+            self._has_warned = True
+            _logger.warning(
+                "MultiSteps: the inner transformation depends on the size of a table or on its untouched rows, so each "
+                "step makes dense gradients and costs as much as the tables are large. To avoid that, give tables a "
+                "row-wise transformation, and compute masks and labels once from the parameters, not by a function"
+            )
+        return self._is_row_wise[key]
+
+    def _check_shapes(self, gradients: Any, changes: list[Any]) -> None:
+        for leaf, gradient, change in zip(self._layout, gradients, changes, strict=True):
+            if change.shape != gradient.shape:
+                raise InvalidArgumentError(
+                    f"{leaf.name}: expected an inner transformation that returns the shape it gets, {gradient.shape}, "
+                    f"got {change.shape}"
+                )
+
+    def _leaves_of(self, params: Any) -> list[Any]:
+        """Return the parameter of each gradient. Those whose gradient is None, as in Equinox, are left out."""
+        places = self.structure.unflatten(range(len(self._layout)))
+        found: list[Any] = []
+
+        def pick(place: int | None, param: Any) -> None:
+            if place is not None:
+                found.append(param)
+
+        try:
+            jax.tree.map(pick, places, params, is_leaf=_is_none)
+        except ValueError as error:
+            raise InvalidArgumentError(f"updates: expected a tree like that of the parameters: {error}") from error
+        return found
+
+    def _find_owners(self, params: list[Any]) -> dict[int, int]:
+        """Find the leaves of the inner state that have a row for each row of a table: they grow with it."""
+        for leaf, param in zip(self._layout, params, strict=True):
+            if getattr(param, "shape", None) != leaf.shape:
+                raise InvalidArgumentError(
+                    f"{leaf.name}: expected a gradient of the shape of {param}, got {leaf.shape}"
+                )
+        shapes = [jax.ShapeDtypeStruct(param.shape, param.dtype) for param in params]  # Flax NNX wraps them
+
+        def state_for(shapes: list[Any]) -> tuple[list[Any], Any]:
+            leaves, structure = jax.tree.flatten(jax.eval_shape(self._inner.init, self.structure.unflatten(shapes)))
+            return leaves, structure
+
+        owners: dict[int, int] = {}
+        before, structure = state_for(shapes)
+        for i, leaf in enumerate(self._layout):
+            if not leaf.sparse:
+                continue
+            num_rows, *row = leaf.shape
+            has_compared = False
+            # Similar sizes, and a small one: a state may be factored from some size on.
+            for rows in sorted({num_rows + 1, max(num_rows - 1, 1), 1} - {num_rows}, reverse=True):
+                resized = jax.ShapeDtypeStruct((rows, *row), shapes[i].dtype)
+                after, other_structure = state_for([*shapes[:i], resized, *shapes[i + 1 :]])
+                if other_structure != structure:  # a mask by size has moved the table to another transformation
+                    continue
+                has_compared = True
+                for k, (one, other) in enumerate(zip(before, after, strict=True)):
+                    if one.shape == other.shape and owners.get(k) != i:
+                        continue
+                    if one.shape[:1] != (num_rows,) or other.shape != (rows, *one.shape[1:]):
+                        raise InvalidArgumentError(
+                            f"{leaf.name}: expected an inner transformation whose state has a row for each row of the "
+                            f"parameter, or does not depend on it; got a state of shape {one.shape}, and of "
+                            f"{other.shape} for {rows} rows. Give the table a dense gradient, or another "
+                            "transformation; Adafactor works with min_dim_size_to_factor above the table's size"
+                        )
+                    owners[k] = i
+            if not has_compared:
+                raise InvalidArgumentError(
+                    f"{leaf.name}: expected an inner transformation that treats tables of similar sizes alike, got one "
+                    f"that picks those of exactly {num_rows} rows; compute its mask or labels once from the "
+                    "parameters, and pass that tree in place of the function"
+                )
+        return owners
+
+
+def _is_none(leaf: Any) -> bool:
+    return leaf is None
 
 
 def _rows(table: Any, ids: Any) -> Any:
@@ -114,25 +188,34 @@ def _rows(table: Any, ids: Any) -> Any:
     return table if ids is None else jnp.asarray(table).at[ids].get(mode="fill", fill_value=0)
 
 
+def _with_rows(table: Any, ids: Any, rows: Any) -> Any:
+    """Replace rows by id, ignoring padding. Without ids, `rows` is the whole table."""
+    return rows if ids is None else jnp.asarray(table).at[ids].set(rows, mode="drop")
+
+
+def _dense(leaf: Leaf, rows: Any, ids: Any) -> Any:
+    """Return the gradient of a whole parameter."""
+    return rows if ids is None else _with_rows(jnp.zeros(leaf.shape, leaf.dtype), ids, rows)
+
+
 def apply_updates(params: Any, updates: Any) -> Any:
     """Return the parameters with the updates added: BCOO matrices row by row, arrays as optax adds them.
 
-    Rows with ids outside the table are ignored. That includes negative ids, which do not count from the end.
+    Rows with ids outside the table are ignored. That includes negative ids, which do not count from the end. Where an
+    update is None, as for the frozen parts and the functions of an Equinox model, the parameter stays as it is.
 
     Example:
         >>> import jax.numpy as jnp, gradquorum.jax as gqj
         >>> gqj.apply_updates(jnp.zeros((3, 1)), gqj.as_bcoo(jnp.array([1]), jnp.ones((1, 1)), 3)).ravel()
         Array([0., 1., 0.], dtype=float32)
     """
-
-    def add(param: Any, update: Any) -> Any:
-        if param is None:
-            return None
-        if isinstance(update, BCOO):
-            param = jnp.asarray(param)
-            ids = update.indices[:, 0].astype(id_dtype())
-            ids = jnp.where(ids < 0, jnp.iinfo(ids.dtype).max, ids)  # JAX counts from the end otherwise
-            return param.at[ids].add(update.data.astype(param.dtype), mode="drop")
-        return jnp.asarray(param + update).astype(jnp.asarray(param).dtype)
-
-    return jax.tree.map(add, params, updates, is_leaf=lambda leaf: leaf is None)
+    if params is None or updates is None:
+        return params
+    if not jax.tree_util.all_leaves([params]):  # one level at a time: either tree may have None in place of a subtree
+        return jax.tree.map(apply_updates, params, updates, is_leaf=lambda node: node is not params)
+    if isinstance(updates, BCOO):
+        table = jnp.asarray(params)
+        ids = updates.indices[:, 0].astype(id_dtype())
+        ids = jnp.where(ids < 0, jnp.iinfo(ids.dtype).max, ids)  # JAX counts from the end otherwise
+        return table.at[ids].add(updates.data.astype(table.dtype), mode="drop")
+    return jnp.asarray(params + updates).astype(jnp.asarray(params).dtype)

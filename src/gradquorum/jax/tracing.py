@@ -1,4 +1,4 @@
-"""Detection of JAX tracing."""
+"""Detection of JAX tracing, and a value that can be traced but not run."""
 
 from __future__ import annotations
 
@@ -6,7 +6,10 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import get_opaque_trace_state
+from jax.extend.core import Primitive, get_opaque_trace_state
+from jax.interpreters import mlir
+
+from gradquorum.core.errors import InvalidArgumentError
 
 _outside: Any = None
 """JAX's trace state outside of traced functions, cached when first seen."""
@@ -25,3 +28,18 @@ def is_tracing(tree: Any = None) -> bool:
     if not tracing:
         _outside = state
     return tracing
+
+
+def _refuse(*_: Any, why: str) -> Any:
+    raise InvalidArgumentError(why)
+
+
+_shape_only = Primitive("gradquorum_shape_only")
+_shape_only.def_abstract_eval(lambda why: jax.core.ShapedArray((), jnp.int32))
+_shape_only.def_impl(_refuse)
+mlir.register_lowering(_shape_only, _refuse)
+
+
+def shape_only_counter(why: str) -> Any:
+    """Return an int32 `[]` for `jax.eval_shape`. Compiling or running it raises `InvalidArgumentError(why)`."""
+    return _shape_only.bind(why=why)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
+import logging
 from typing import Any, NamedTuple
 
 import jax
@@ -12,27 +15,53 @@ from jax.experimental.sparse import BCOO
 from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.jax.gradients import pad_rows, padding_id
-from gradquorum.jax.row_steps import Leaf
+from gradquorum.jax.row_steps import Leaf, RowStepper
+
+_logger = logging.getLogger("gradquorum")
 
 
 class Form(NamedTuple):
-    """The layout of a window's gradients, and the group that accumulates them."""
+    """The layout of a window's gradients, the stepper for that layout, and the group that accumulates them."""
 
     layout: list[Leaf]
-    owners: dict[int, int]
-    """Maps each per-row leaf of the inner state to the index of its embedding's gradient."""
+    stepper: RowStepper
     group: AccumulatorGroup
 
 
 @jax.tree_util.register_static
 class Window:
-    """The gradients between two steps. A static node of the state's tree, as they live outside of JAX."""
+    """The gradients between two steps. A static node of the state's tree, as they live outside of JAX.
+
+    A copy or a saved state has an empty window of its own.
+    """
+
+    form: Form | None = None
+    """The form of the first valid gradient, which all later ones must have."""
+    reported = 0
+    """The `mini_step` of the newest state."""
 
     def __init__(self, params: Any) -> None:
-        self.params = jax.tree.map(lambda param: jax.ShapeDtypeStruct(jnp.shape(param), jnp.result_type(param)), params)
+        self.params = jax.tree.map(_shape_of, params)
         """The parameters' shapes and dtypes."""
-        self.form: Form | None = None
-        """The form of the first valid gradient, which all later ones must have."""
+        _register_with_flax()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Window, (self.params,)
+
+    def check_state(self, mini_step: Any) -> None:
+        """Log it if a state disagrees with its window, as one does that was restored from another moment."""
+        if int(mini_step) != self.reported:
+            _logger.warning(
+                "MultiSteps: the state counts %d held gradients, but %d are held, and the next step uses those. Use "
+                "each state once, save it right after a step or flush(), and restore it into a new tx.init(params)",
+                int(mini_step),
+                self.num_held,
+            )
+
+    def report(self) -> np.int32:
+        """Return the `mini_step` for a new state."""
+        self.reported = self.num_held
+        return np.int32(self.reported)
 
     @property
     def num_held(self) -> int:
@@ -50,6 +79,22 @@ class Window:
         receipt = known.group.apply(dict(zip(known.group.members, gradients, strict=True)), local_step=None)
         self.form = known
         return bool(receipt)
+
+
+def _shape_of(param: Any) -> Any:
+    """Return a parameter's shape and dtype; None for a leaf that is no array, such as a function in a model."""
+    if not hasattr(param, "dtype") and not isinstance(param, (int, float, complex)):
+        return None
+    return jax.ShapeDtypeStruct(jnp.shape(param), jnp.result_type(param))
+
+
+@functools.cache
+def _register_with_flax() -> None:
+    """Tell Flax, if it is installed, how to save a window. It does not use JAX's registry of trees for that."""
+    with contextlib.suppress(ImportError, AttributeError):  # the second if it does not fit this JAX
+        from flax import serialization
+
+        serialization.register_serialization_state(Window, lambda _: {}, lambda window, _: Window(window.params))
 
 
 def check_layout(expected: list[Leaf], got: list[Leaf]) -> None:
@@ -78,4 +123,6 @@ def zero_gradient(leaf: Leaf, size: int) -> Any:
 
 def as_matrix(leaf: Leaf, ids: Any, rows: Any) -> Any:
     """Return ids and rows as a BCOO matrix of the whole table."""
-    return BCOO((rows, ids[:, None]), shape=leaf.shape, indices_sorted=True, unique_indices=True)
+    matrix = BCOO((rows, ids[:, None]), shape=leaf.shape, indices_sorted=True, unique_indices=True)
+    matrix.__array_priority__ = 100  # so that `optax.apply_updates` can add it to a NumPy array, as Flax restores them
+    return matrix
