@@ -2,6 +2,7 @@
 
 import os
 import signal
+import threading
 
 import pytest
 
@@ -67,7 +68,7 @@ def test_ctrl_c_after_a_gradient_was_judged_says_so(make, monkeypatch, interrupt
 
     def interrupted(self, call, timeout=None):
         answer = wait(self, call, timeout)
-        if left[0]:
+        if left[0] and threading.current_thread() is threading.main_thread():  # not the one that releases handles
             left[0] -= 1
             raise KeyboardInterrupt
         return answer
