@@ -2,6 +2,7 @@
 # nothing changed. Python sources are used in place; a changed C++ source, CMakeLists.txt or pyproject.toml rebuilds.
 
 PYTHON ?= python3
+NEWEST_PYTHON ?=
 DEMO_ARGS ?=
 BENCH_ARGS ?=
 FUZZ_SECONDS ?= 30
@@ -17,13 +18,14 @@ SHELL := /bin/sh
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
-.PHONY: help demo test test-slow test-frameworks test-ray test-all soak lint bench sanitize sanitize-cpp sanitize-python \
+.PHONY: help demo test test-slow test-frameworks test-ray test-newest test-all soak lint bench sanitize sanitize-cpp sanitize-python \
         fuzz guard accept-instructions clean FORCE
 
 MAIN := .venv
 ALL := .venv-all
 SANITIZED := .venv-sanitize
-VENVS := $(MAIN) $(ALL) $(SANITIZED)
+NEWEST := .venv-newest
+VENVS := $(MAIN) $(ALL) $(SANITIZED) $(NEWEST)
 
 NATIVE_INPUTS := pyproject.toml CMakeLists.txt src/gradquorum/_version.py \
                  $(shell find cpp/include cpp/bind -type f 2>/dev/null) $(wildcard cpp/include/* cpp/bind)
@@ -78,6 +80,22 @@ $(SANITIZED)/.package: %/.package: %/.interpreter $(NATIVE_INPUTS)
 	  -Ccmake.define.GRADQUORUM_SANITIZE=address$(comma)undefined)
 comma := ,
 
+# The newest Python that we support: the one that is named, else conda-forge's.
+NEWEST_VERSION := 3.14
+CONDA_PYTHON := $(CURDIR)/build/python-$(NEWEST_VERSION)/bin/python
+$(NEWEST)/.interpreter: override PYTHON := $(or $(NEWEST_PYTHON),$(CONDA_PYTHON))
+$(NEWEST)/.interpreter: $(if $(NEWEST_PYTHON),,$(CONDA_PYTHON))
+
+$(CONDA_PYTHON):
+	@command -v micromamba >/dev/null || { echo "make: install micromamba, or name a Python $(NEWEST_VERSION) with:" \
+	  "make test-newest NEWEST_PYTHON=/path/to/python3" >&2; exit 1; }
+	micromamba create --quiet --yes --prefix $(@:/bin/python=) --override-channels --channel conda-forge python=$(NEWEST_VERSION)
+
+# Without optimization, which compiles several times faster: these tests are about the interpreter.
+$(NEWEST)/.package: %/.package: %/.interpreter $(NATIVE_INPUTS)
+	@echo "make: installing gradquorum into $(@D)"
+	@$(call INSTALL_PACKAGE,-Ccmake.build-type=None)
+
 define group_rule
 $(1)/.group-$(2): $(1)/.package pyproject.toml
 	@echo "make: installing the $(2) tools into $$(@D)"
@@ -126,6 +144,12 @@ test-ray: $(ALL_INSTALLED) ## the tests on Ray
 	$(call check_engine,$(ALL)/bin/python)
 	$(ALL)/bin/python $(PYTEST) --tier ci --require-all $(RAY_TESTS) $(PYTEST_ARGS)
 	@echo "make test-ray: everything passed."
+
+test-newest: $(NEWEST)/.group-test ## the tests of Ctrl-C and races on Python 3.14 (needs micromamba, or NEWEST_PYTHON)
+	$(call check_engine,$(NEWEST)/bin/python)
+	$(NEWEST)/bin/python $(PYTEST) --tier ci --require-all tests/race tests/contract/test_signals_and_finalizers.py \
+	  -m "not ray and not frameworks and not reference" $(PYTEST_ARGS)
+	@echo "make test-newest: everything passed."
 
 test-all: test test-slow test-frameworks test-ray guard ## those four and guard: every test on each of its targets
 	@echo "make test-all: everything passed."
