@@ -101,13 +101,18 @@ def test_this_machine_has_some_of_its_memory_available():
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="several processes need Linux")
-@pytest.mark.parametrize("name", ["v2, Slurm job above its task", "v1, container"])
-def test_tables_and_servers_refuse_what_the_limit_leaves_no_room_for(machine, name):
-    machine(*MACHINES[name])
-    assert gq.shared_table(4 * MiB, "float32").nbytes == 16 * MiB
+def test_table_is_refused_above_the_limit_but_not_for_memory_that_is_in_use(machine):
+    machine("0::/job/task", V2.format("/"), v2("/job", 20, 19))
+    assert gq.shared_table(4 * MiB, "float32").nbytes == 16 * MiB  # most of its pages may never be written to
     for size, consistent in [(6 * MiB, False), (4 * MiB, True)]:
         with pytest.raises(gq.ResourceExhaustedError, match=f"{20 * MiB} bytes"):
             gq.shared_table(size, "float32", consistent=consistent)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="several processes need Linux")
+@pytest.mark.parametrize("name", ["v2, Slurm job above its task", "v1, container"])
+def test_server_refuses_what_the_limit_leaves_no_room_for(machine, name):
+    machine(*MACHINES[name])
     with gq.Server() as server, gq.ConditionalAccumulator("float32", target=server.address) as acc:
         with pytest.raises(gq.ResourceExhaustedError, match=f"{20 * MiB} available"):
             acc.apply_grad(np.zeros(6 * MiB, "float32"))

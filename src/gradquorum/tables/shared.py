@@ -64,7 +64,7 @@ def shared_table(shape: Any, dtype: Any, *, consistent: bool = False) -> SharedT
     Raises:
         InvalidArgumentError: the shape is invalid.
         InvalidDTypeError: the dtype is not supported, such as a structured one.
-        ResourceExhaustedError: it is larger than the memory that the machine and this process's cgroups have left.
+        ResourceExhaustedError: it is larger than the machine's memory, or than the limit of this process's cgroups.
         UnavailableError: when unpickling: the process that pickled it has ended or has dropped the table.
         GradQuorumError: this is not Linux.
 

@@ -23,7 +23,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar
 
 from gradquorum.core.errors import GradQuorumError, ResourceExhaustedError, UnavailableError, no_descriptor
-from gradquorum.core.system.memory import LARGE_BYTES, available_bytes
+from gradquorum.core.system.memory import LARGE_BYTES, limit_bytes
 
 T = TypeVar("T")
 
@@ -137,10 +137,11 @@ class MemoryFile:
         """
         if sys.platform != "linux":
             raise GradQuorumError(f"shared_table: several processes need Linux, and this is {sys.platform}")
-        if num_bytes >= LARGE_BYTES and num_bytes > (available := available_bytes()):
+        # Not the memory that is left: pages that nobody writes to cost nothing.
+        if num_bytes >= LARGE_BYTES and num_bytes > (limit := limit_bytes()):
             raise ResourceExhaustedError(
-                f"shape: expected a table that fits into the {available} bytes of memory that this process may still "
-                f"use, got one of {num_bytes}; make it smaller, free memory, or raise the container's or job's limit",
+                f"shape: expected a table that fits into the {limit} bytes of memory that this process may use, got "
+                f"one of {num_bytes}; make it smaller, or raise the container's or job's limit",
                 needed_bytes=num_bytes,
             )
         name = f"gradquorum-{os.urandom(16).hex()}"  # by which `attach` knows it again

@@ -30,20 +30,30 @@ def available_bytes() -> int:
     and its ancestors (v1 or v2). The page cache counts as available, swap does not. Memory that is allocated and has
     not been written to yet is not subtracted. What cannot be read sets no limit.
     """
-    return max(min(_available_on_machine(), *_left_in_cgroups(), 2**63), 0)
+    return max(min([_available_on_machine(), *(limit - used for limit, used in _cgroup_limits())]), 0)
+
+
+def limit_bytes() -> int:
+    """Return the most memory that this process could ever use: the machine's, or the lowest limit of its cgroups."""
+    return min([_physical_bytes(), *(limit for limit, _ in _cgroup_limits())])
+
+
+def _physical_bytes() -> int:
+    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 
 
 def _available_on_machine() -> int:
     found = re.search(r"^MemAvailable:\s*(\d+) kB", _read("/proc/meminfo"), re.MULTILINE)
-    return int(found[1]) * 1024 if found else os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    return int(found[1]) * 1024 if found else _physical_bytes()
 
 
-def _left_in_cgroups() -> Iterator[int]:
+def _cgroup_limits() -> Iterator[tuple[int, int]]:
+    """Yield each limit of this process's cgroups, with the bytes that are used below it."""
     for controllers, group in re.findall(r"^\d+:([^:]*):(/.*)$", _read("/proc/self/cgroup"), re.MULTILINE):
         if not controllers or "memory" in controllers.split(","):
             version = 1 if controllers else 2
             for folder in _folders(version, PurePosixPath(group)):
-                yield from _left_in(folder, version)
+                yield from _limits_in(folder, version)
 
 
 def _folders(version: int, group: PurePosixPath) -> Iterator[PurePosixPath]:
@@ -71,8 +81,7 @@ def _unescape(path: str) -> str:
     return re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), path)
 
 
-def _left_in(folder: PurePosixPath, version: int) -> Iterator[int]:
-    """Yield the bytes that are left below each limit that a cgroup's folder shows."""
+def _limits_in(folder: PurePosixPath, version: int) -> Iterator[tuple[int, int]]:
     limit_file, usage_file, total = _FILES[version]
     limit = _number(folder / limit_file)
     if limit is None:  # "max", or no such cgroup here
@@ -81,9 +90,9 @@ def _left_in(folder: PurePosixPath, version: int) -> Iterator[int]:
     # Shared memory is not on these two lists: the kernel cannot drop it.
     cache = sum(stat.get(total + name, stat.get(name, 0)) for name in ("inactive_file", "active_file"))
     used = max((_number(folder / usage_file) or 0) - cache, 0)
-    yield limit - used
+    yield limit, used
     if "hierarchical_memory_limit" in stat:  # v1 tells the limits of ancestors that are not mounted, too
-        yield stat["hierarchical_memory_limit"] - used
+        yield stat["hierarchical_memory_limit"], used
 
 
 def _number(path: PurePosixPath) -> int | None:
