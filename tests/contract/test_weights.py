@@ -98,3 +98,14 @@ def test_a_late_gradient_of_weight_0_is_not_stale(make, staleness, seen):
 
 def test_the_weight_of_a_lag_may_be_an_array_without_dimensions():
     assert gq.Weighted(lambda lag: np.where(lag > 1, 0.25, 0.5)).weight(2) == 0.25
+
+
+@pytest.mark.slow
+def test_a_server_does_not_divide_rows_by_a_weight_of_0(monkeypatch):
+    with gq.Server() as server:
+        acc = gq.SparseConditionalAccumulator("float32", (5, 1), "w", target=server.address, **WEIGHTED)
+        monkeypatch.setattr("gradquorum.api.base.without_weighted", lambda _, gradients: gradients)
+        with pytest.raises(gq.GradQuorumError):
+            acc.apply_grad([0], column(1), weight=0)
+        again = gq.SparseConditionalAccumulator("float32", (5, 1), "w", target=server.address, **WEIGHTED)
+        assert again.num_accumulated() == 0
