@@ -90,7 +90,7 @@ def make_header(arrays: Mapping[str, NDArray[Any]], metadata: Mapping[str, str])
     return len(text_bytes).to_bytes(_LENGTH_BYTES, "little") + text_bytes
 
 
-def dump(file: IO[bytes], header: bytes, arrays: Mapping[str, NDArray[Any]]) -> str:
+def write_content(file: IO[bytes], header: bytes, arrays: Mapping[str, NDArray[Any]]) -> str:
     """Write the result of `make_header` and its arrays to an empty, seekable file; return the checksum."""
     file.write(header)
     crc = zlib.crc32(header)
@@ -104,7 +104,7 @@ def dump(file: IO[bytes], header: bytes, arrays: Mapping[str, NDArray[Any]]) -> 
     return checksum
 
 
-def load(file: IO[bytes], num_bytes: int) -> Content:
+def read_content(file: IO[bytes], num_bytes: int) -> Content:
     """Read the next `num_bytes` of a buffered file. Sizes are checked against them before an array is allocated.
 
     Raises:

@@ -17,7 +17,14 @@ from typing import IO, Any
 
 from numpy.typing import NDArray
 
-from gradquorum.core.checkpoint.container import CHECKSUM, Content, DamageError, dump, load, make_header
+from gradquorum.core.checkpoint.container import (
+    CHECKSUM,
+    Content,
+    DamageError,
+    make_header,
+    read_content,
+    write_content,
+)
 from gradquorum.core.checkpoint.header import version_of
 from gradquorum.core.checkpoint.journal import Link, State, journal_path, read_records, replay
 from gradquorum.core.errors import InvalidArgumentError, ResourceExhaustedError
@@ -57,7 +64,7 @@ def write_arrays(
     beside = os.path.join(folder, f".{secrets.token_hex(8)}.gradquorum.tmp")
     try:
         with open(beside, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
-            checksum = dump(file, header, arrays)
+            checksum = write_content(file, header, arrays)
             file.flush()
             os.fsync(file.fileno())
         os.replace(beside, target)
@@ -81,7 +88,7 @@ def read_arrays(path: str | os.PathLike[str]) -> Content:
         OSError: it could not be read.
     """
     with _reading(path) as (file, num_bytes):
-        content = load(file, num_bytes)
+        content = read_content(file, num_bytes)
         if CHECKSUM not in content.metadata:
             raise DamageError("it has no checksum")
         return content
@@ -129,7 +136,7 @@ def read_spec(path: str | os.PathLike[str]) -> str | None:
 
 def _read_snapshot(path: str | os.PathLike[str]) -> Content:
     with _reading(path) as (file, num_bytes):
-        content = load(file, num_bytes)
+        content = read_content(file, num_bytes)
         if content.metadata.get("format") != _FORMAT:
             raise DamageError("it is a safetensors file, but not of a round")
         if CHECKSUM not in content.metadata and not _is_format_1(content):

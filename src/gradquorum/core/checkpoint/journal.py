@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.checkpoint.checks import num_gradients_of
-from gradquorum.core.checkpoint.container import CHECKSUM, DamageError, dump, load, make_header
+from gradquorum.core.checkpoint.container import CHECKSUM, DamageError, make_header, read_content, write_content
 from gradquorum.core.checkpoint.header import HEADER, header_of, to_json
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.records import Contribution, Snapshot
@@ -96,7 +96,7 @@ def _changed(before: Mapping[Worker, V], after: Mapping[Worker, V]) -> dict[Work
 def make_record(changes: State, link: Link, number: int) -> bytes:
     """Return a record of encoded changes. The records of a generation are numbered from 0."""
     body = io.BytesIO()
-    dump(body, make_header(changes, {**link.to_metadata(), "record": str(number)}), changes)
+    write_content(body, make_header(changes, {**link.to_metadata(), "record": str(number)}), changes)
     return _frame(body.seek(0, io.SEEK_END)) + body.getvalue()
 
 
@@ -119,7 +119,7 @@ def read_records(file: IO[bytes], num_bytes: int, link: Link) -> Iterator[State]
         if start + _FRAME.size + length > num_bytes:
             break
         try:
-            changes, metadata = load(file, length)
+            changes, metadata = read_content(file, length)
         except DamageError as error:
             raise DamageError(f"the record at byte {start}: {error}") from error
         found = Link.from_metadata(metadata)
