@@ -42,6 +42,10 @@ SPEC = RoundSpec("sparse", {"": gq.SparseSpec("float64", (1000, 1), "SUM")}, Opt
 TOKEN = b"me"
 
 
+def submit(method, *arguments):
+    return method.remote(*arguments)
+
+
 def recorded(incarnation):
     return RollbackPoint(incarnation, 0, 0, 0, {}, {}, (), {})
 
@@ -224,7 +228,7 @@ def test_delivery_cut_off_while_it_was_saved_is_asked_for_again_in_the_next_inca
     deliver = SimpleNamespace(remote=lambda *_: answers.pop(0))
     client = SimpleNamespace(
         coordinator=SimpleNamespace(deliver=deliver), get=lambda answer: answer, token=TOKEN, incarnation=1,
-        is_durable=True,
+        is_durable=True, submit=submit,
     )  # fmt: skip
 
     def resume(seen):
@@ -257,7 +261,7 @@ def test_gradient_without_a_name_is_offered_again_if_its_rows_had_not_arrived(mo
         shards=[SimpleNamespace(put=SimpleNamespace(remote=lambda *_: next(puts)))],
         coordinator=SimpleNamespace(offer=SimpleNamespace(remote=lambda *_: next(offers))),
         wait=wait, token=TOKEN, incarnation=1, reason="it died", in_flight=InFlight(), check=lambda: None,
-        resume=lambda seen, error: None, new_number=lambda: 1,
+        resume=lambda seen, error: None, new_number=lambda: 1, submit=submit,
     )  # fmt: skip
     prepared = Prepared(0, (), ApplyOptions(None), {0: {}})
     if is_held:
@@ -291,6 +295,7 @@ def test_call_whose_answer_is_lost_is_made_again_if_that_does_no_harm(monkeypatc
     client.coordinator = SimpleNamespace(**{what: SimpleNamespace(remote=lambda *_: what)})
     client.token, client.incarnation, client.reason = TOKEN, 1, "it was restarted"
     client.check, client.get, client.resume = lambda: None, get, lambda seen, error: None
+    client.submit = submit
     target = object.__new__(RayTarget)
     target._client, target._number, target._closed = client, 0, False
     target._taker = SimpleNamespace(reclaim=lambda: None)
@@ -303,11 +308,11 @@ def test_call_whose_answer_is_lost_is_made_again_if_that_does_no_harm(monkeypatc
     assert asked == [what] * (1 + is_asked_again)
 
 
-@pytest.mark.parametrize("found", [None, SimpleNamespace(_actor_id=2)], ids=["free", "in use again"])
+@pytest.mark.parametrize("found", [None, SimpleNamespace(_actor_id=b"2")], ids=["free", "in use again"])
 def test_round_whose_coordinator_has_ended_is_closed_whoever_has_its_name(monkeypatch, found):
     monkeypatch.setattr(session, "find_coordinator", lambda name: found)
     client = object.__new__(Client)
-    client.shared_name, client.coordinator = "emb", SimpleNamespace(_actor_id=1)
+    client.shared_name, client.coordinator = "emb", SimpleNamespace(_actor_id=b"1")
     with pytest.raises(gq.ClosedError):
         client._check_restarting(RuntimeError("the actor is dead"), math.inf)
     assert client.over

@@ -124,6 +124,7 @@ class Cluster:
             usable=True,
             check=lambda: None,
             new_number=lambda: next(self._numbers),
+            submit=lambda method, *arguments: method.remote(*arguments),
             get=get,
             resume=resume,
             call_with_retry=lambda call: get(call(client.incarnation)),

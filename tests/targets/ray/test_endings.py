@@ -7,7 +7,7 @@ import pytest
 import gradquorum as gq
 from gradquorum.core.inputs.specs import Options, RoundSpec
 from gradquorum.ray import Target
-from gradquorum.targets.ray.coordinator import actor
+from gradquorum.targets.ray.coordinator import actor, recovery
 from gradquorum.targets.ray.coordinator.actor import Coordinator
 from tests.support import TIMEOUT
 
@@ -20,8 +20,8 @@ TOKEN = b"me"
 class Deserted(Coordinator):
     """A coordinator, in this process, whose shards do not answer."""
 
-    def __init__(self):
-        super().__init__("round", SPEC, Target())
+    def __init__(self, lifetime=None):
+        super().__init__("round", SPEC, Target(lifetime=lifetime))
         self.recovery._beginning = asyncio.get_running_loop().create_future()
         self.killed = asyncio.Event()
 
@@ -32,6 +32,7 @@ class Deserted(Coordinator):
 @pytest.fixture(autouse=True)
 def _soon(monkeypatch):
     monkeypatch.setattr(actor, "make_shards", lambda *_: ())
+    monkeypatch.setattr(recovery, "was_restarted", lambda: False)
     monkeypatch.setattr(actor, "_RESTART_SECONDS", 0.01)
     monkeypatch.setattr(actor, "_GRACE_SECONDS", 0.01)
 
@@ -46,15 +47,46 @@ def test_close_for_all_ends_a_round_whose_shard_does_not_come_back():
     asyncio.run(run())
 
 
-def test_round_whose_shards_never_came_ends_with_the_process_that_asked_for_it():
+@pytest.mark.parametrize("lifetime", [None, "detached"])
+def test_round_whose_shards_never_came_ends_with_the_process_that_asked_for_it(lifetime):
     from ray.exceptions import RayError
 
     async def run():
-        there, keepalive = Deserted(), asyncio.get_running_loop().create_future()
+        there, keepalive = Deserted(lifetime), asyncio.get_running_loop().create_future()
         opening = asyncio.ensure_future(there.open(TOKEN, [keepalive], 0, SPEC))
         await asyncio.sleep(0)
         keepalive.set_exception(RayError("its owner has died"))
         await asyncio.wait_for(there.killed.wait(), TIMEOUT)
         opening.cancel()
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize(
+    ("lifetime", "is_restarted", "ends"),
+    [(None, False, True), (None, True, True), ("detached", False, True), ("detached", True, False)],
+)
+def test_coordinator_that_no_process_calls_ends_unless_it_keeps_a_detached_round(
+    monkeypatch, lifetime, is_restarted, ends
+):
+    monkeypatch.setattr(recovery, "was_restarted", lambda: is_restarted)
+
+    async def run():
+        there = Deserted(lifetime)
+        await there._leaving
+        assert there._is_over == ends
+
+    asyncio.run(run())
+
+
+def test_round_that_is_starting_ends_when_the_last_constructor_gives_up():
+    async def run():
+        there, tokens = Deserted(), (b"first", b"second")
+        keepalive = asyncio.get_running_loop().create_future()
+        opening = [asyncio.ensure_future(there.open(token, [keepalive], 0, SPEC)) for token in tokens]
+        await asyncio.sleep(0)
+        assert [(await there.abandon(token, 0)).is_ending for token in tokens] == [False, True]
+        for call in opening:
+            call.cancel()
 
     asyncio.run(run())

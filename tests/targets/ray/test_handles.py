@@ -92,14 +92,13 @@ def test_attach_by_name_finds_the_spec_and_another_spec_is_refused(make, name):
 def test_round_that_cannot_be_reached_is_unavailable(make, name, monkeypatch):
     make()
 
-    def fail(self, spec):
+    def fail(self, spec, deadline):
         raise session._GoneError("no answer")
 
     with monkeypatch.context() as patch:
-        patch.setattr(session, "_RESTART_SECONDS", 0.0)
         patch.setattr(session.Client, "open", fail)
-        with pytest.raises(gq.UnavailableError, match="no answer") as caught:
-            gq.attach(name, "ray")
+        with pytest.raises(gq.UnavailableError, match="is ending") as caught:
+            gq.attach(name, Target(start_timeout=0))
     assert caught.type is gq.UnavailableError
 
 
@@ -220,6 +219,8 @@ def test_bounds_put_ranges_of_ids_on_shards(ray_cluster, name, actors):
         {"lifetime": "long"},
         {"durability": "disk"},
         {"resources": 3},
+        {"start_timeout": -1},
+        {"start_timeout": "long"},
         {"num_shards": 2, "bounds": []},
     ],
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from collections.abc import Callable
 from typing import Any
 
 from gradquorum.core.errors import GradQuorumError, UnavailableError
@@ -17,12 +18,15 @@ ACTOR_OPTIONS = {
     "max_restarts": -1,
     "max_task_retries": 0,
     "max_concurrency": _MAX_CONCURRENCY,
+    "scheduling_strategy": "DEFAULT",  # unless one is named, the creator's placement group may capture the actor
 }
-"""All actors are detached, so that they outlive the process that made them. The coordinator ends them."""
+"""All actors are detached, so that they outlive the process that made them. They end themselves."""
 
 
 def connected_ray() -> Any:
     """Return the `ray` module, after `ray.init` if it is not connected yet.
+
+    Only the first step of a constructor calls this: no retry or background thread may start a cluster.
 
     Raises:
         GradQuorumError: it is not installed.
@@ -40,10 +44,32 @@ def connected_ray() -> Any:
     return ray
 
 
-def connection(ray: Any) -> tuple[str, str]:
-    """Return an id of this process's connection to Ray. The job id alone repeats from cluster to cluster."""
-    context = ray.get_runtime_context()
-    return context.get_job_id(), context.get_node_id()
+def without_init(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a function of Ray's without the wrapper that calls `ray.init` when Ray is not connected."""
+    return getattr(function, "__wrapped__", function)
+
+
+def runtime_context() -> Any:
+    """Return Ray's runtime context."""
+    import ray
+
+    return without_init(ray.get_runtime_context)()
+
+
+def connection(ray: Any) -> tuple[str, str] | None:
+    """Return an id of this process's connection to Ray, if any. The job id alone repeats from cluster to cluster."""
+    if not ray.is_initialized():
+        return None
+    try:
+        context = runtime_context()
+        return context.get_job_id(), context.get_node_id()
+    except (AssertionError, AttributeError, ray.exceptions.RaySystemError):  # it is being shut down
+        return None
+
+
+def shut_down_error() -> UnavailableError:
+    """Return the error of a call during which Ray was shut down."""
+    return UnavailableError("Ray was shut down during a call", outcome_known=False)
 
 
 def was_restarted() -> bool:
@@ -51,7 +77,7 @@ def was_restarted() -> bool:
     with warnings.catch_warnings():
         # This property is not deprecated, but uses one that is, and every user would see the warning.
         warnings.simplefilter("ignore", DeprecationWarning)
-        return bool(connected_ray().get_runtime_context().was_current_actor_reconstructed)
+        return bool(runtime_context().was_current_actor_reconstructed)
 
 
 def actor_name(name: str) -> dict[str, str]:
@@ -59,4 +85,27 @@ def actor_name(name: str) -> dict[str, str]:
 
     Our namespace is derived from the user's, which may be anonymous: Ray warns of detached actors in such a one.
     """
-    return {"name": _PREFIX + name, "namespace": f"{_PREFIX}{connected_ray().get_runtime_context().namespace}"}
+    return {"name": _PREFIX + name, "namespace": f"{_PREFIX}{runtime_context().namespace}"}
+
+
+def find_actor(name: str) -> Any:
+    """Return our actor of that name; None if there is none, or it is dead and will not be restarted.
+
+    Raises:
+        UnavailableError: Ray was shut down, or does not answer.
+    """
+    import ray
+
+    try:
+        return without_init(ray.get_actor)(**actor_name(name))
+    except ray.exceptions.GetTimeoutError as error:
+        raise UnavailableError(f"the head node of the Ray cluster does not answer: {error}") from error
+    except ValueError:
+        return None
+    except (AttributeError, ray.exceptions.RaySystemError) as error:
+        raise shut_down_error() from error
+
+
+def actor_id(actor: Any) -> str | None:
+    """Return the id of an actor, which a restart keeps and a successor of the same name does not; None for None."""
+    return None if actor is None else str(actor._actor_id.hex())

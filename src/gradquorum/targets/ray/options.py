@@ -7,8 +7,10 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.core.inputs.arguments import check_choice, check_count
+from gradquorum.core.inputs.arguments import check_choice, check_count, check_timeout
 from gradquorum.core.inputs.arrays import as_integer
+
+_START_SECONDS = 60.0
 
 
 class Target:
@@ -16,7 +18,7 @@ class Target:
 
     The first accumulator with a `shared_name` creates a *coordinator* actor for the round, and `num_shards` *shard*
     actors for the gradients. Others with that name in the same Ray namespace attach to these, whatever target they
-    give.
+    give: only its `start_timeout` counts.
 
     Args:
         num_shards: number of actors over which the ids are spread.
@@ -29,12 +31,14 @@ class Target:
         folder: where ``"checkpoint"`` keeps its files; it must be the same folder on all nodes.
         bounds: None spreads ids by their hash. Ascending ids, one fewer than there are shards, give each shard a range:
             shard i holds the ids from ``bounds[i - 1]`` to below ``bounds[i]``.
+        start_timeout: seconds that making, attaching or unpickling an accumulator waits for the actors; None for no
+            limit. Raise it if the cluster has to grow first.
 
     Raises:
         InvalidArgumentError: an argument is invalid.
     """
 
-    __slots__ = ("bounds", "durability", "folder", "lifetime", "num_shards", "resources")
+    __slots__ = ("bounds", "durability", "folder", "lifetime", "num_shards", "resources", "start_timeout")
 
     def __init__(
         self,
@@ -45,7 +49,14 @@ class Target:
         *,
         bounds: Sequence[int] | None = None,
         folder: str | os.PathLike[str] | None = None,
+        start_timeout: float | None = _START_SECONDS,
     ) -> None:
+        try:
+            self.start_timeout = check_timeout(start_timeout)
+        except InvalidArgumentError:
+            raise InvalidArgumentError(
+                f"start_timeout: expected 0 or more seconds, or None; got {start_timeout!r}"
+            ) from None
         self.num_shards = check_count("num_shards", num_shards)
         check_choice("lifetime", lifetime, (None, "detached"))
         check_choice("durability", durability, (None, "checkpoint"))
@@ -67,6 +78,10 @@ class Target:
 
     def __getstate__(self) -> tuple[None, dict[str, Any]]:  # the old protocols of pickle need it, as there are slots
         return None, {name: getattr(self, name) for name in self.__slots__}
+
+    def __setstate__(self, state: tuple[None, dict[str, Any]]) -> None:
+        for name, value in {"start_timeout": _START_SECONDS, **state[1]}.items():  # older pickles have none
+            setattr(self, name, value)
 
     def __repr__(self) -> str:
         return f"Target({', '.join(f'{name}={getattr(self, name)!r}' for name in self.__slots__)})"

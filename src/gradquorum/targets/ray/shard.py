@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeVar
 
 import numpy as np
 
 from gradquorum.core.engine.records import DenseParts, SparseParts
-from gradquorum.core.errors import ClosedError, GradQuorumError, ResourceExhaustedError
+from gradquorum.core.errors import ClosedError, GradQuorumError, ResourceExhaustedError, UnavailableError
 from gradquorum.core.host.reducers import make_reducers
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
+from gradquorum.targets.ray.cluster import actor_id, find_actor, runtime_context
 from gradquorum.targets.ray.protocol.codec import unpack_plans, unpack_rows
 from gradquorum.targets.ray.protocol.messages import Entry, Failure, Key, Plan, RollbackPoint, Rows, Void
 from gradquorum.targets.ray.protocol.sharding import dense_shard
 
 R = TypeVar("R")
+
+_RETRY_SECONDS = 0.2
 
 
 class Shard:
@@ -24,9 +28,11 @@ class Shard:
 
     The coordinator numbers the incarnations, and no rows survive into the next one. Arrays stay in Ray's shared memory
     for as long as they are held.
+
+    `owner` is the shared name and the actor id of its coordinator. The shard ends when that is dead for good.
     """
 
-    def __init__(self, spec: RoundSpec, index: int, num_shards: int) -> None:
+    def __init__(self, spec: RoundSpec, index: int, num_shards: int, owner: tuple[str, str] | None = None) -> None:
         self._specs = tuple(spec.members.values())
         self._index = index
         self._dtypes = [member.dtype for member in self._specs]
@@ -41,6 +47,7 @@ class Shard:
         self._held: dict[Key, dict[int, Any]] = {}
         """By key and member: `Rows`, or a block of this engine's that was compacted."""
         self._ended_sessions: set[bytes] = set()
+        self._ending = None if owner is None else asyncio.ensure_future(_end_after(*owner))
 
     # Recovery
 
@@ -204,6 +211,20 @@ class Shard:
             else None
             for plan, blocks in logs
         ]
+
+
+async def _end_after(shared_name: str, coordinator_id: str) -> None:
+    """End this actor when its coordinator has died and Ray will not restart it, as after `ray.kill`."""
+    import ray
+
+    while True:
+        with contextlib.suppress(ray.exceptions.RayError, UnavailableError):
+            coordinator = find_actor(shared_name)
+            if actor_id(coordinator) != coordinator_id:
+                break
+            await coordinator.wait_for_death.remote()
+        await asyncio.sleep(_RETRY_SECONDS)
+    ray.kill(runtime_context().current_actor)
 
 
 def _failure(error: BaseException) -> Failure:

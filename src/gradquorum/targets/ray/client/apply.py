@@ -99,7 +99,7 @@ class Sender:
         """
         client = self._client
         try:
-            client.coordinator.withdraw_offer.remote(client.token, prepared.number)
+            client.submit(client.coordinator.withdraw_offer, client.token, prepared.number)
             answer = None if call is None else client.get(call, _WITHDRAW_SECONDS)
             if answer is None or type(answer) is Void:
                 return None
@@ -142,8 +142,8 @@ class Sender:
         for shard, actor in enumerate(client.shards):
             items = [(one.number, one.parts[shard]) for one in prepared if shard in one.parts]
             if items:
-                held.append(actor.put.remote(seen, client.token, *pack_rows(items)))
-        return client.coordinator.offer.remote(client.token, seen, self._number, pack_offers(prepared), *held)
+                held.append(client.submit(actor.put, seen, client.token, *pack_rows(items)))
+        return client.submit(client.coordinator.offer, client.token, seen, self._number, pack_offers(prepared), *held)
 
     def prepare(self, gradients: CheckedGradient, options: ApplyOptions, *, keep: bool = False) -> Prepared:
         """Coalesce and split a gradient for sending. With `keep`, the result shares no memory with the caller's.

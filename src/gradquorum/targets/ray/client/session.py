@@ -24,12 +24,23 @@ from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.system.threads import Daemon, KeyLocks
 from gradquorum.targets.ray.client.in_flight import InFlight
-from gradquorum.targets.ray.cluster import ACTOR_OPTIONS, actor_name, connected_ray, connection
-from gradquorum.targets.ray.protocol.messages import Failure, Opened, Resumed, Void
+from gradquorum.targets.ray.cluster import (
+    ACTOR_OPTIONS,
+    actor_id,
+    actor_name,
+    connection,
+    find_actor,
+    runtime_context,
+    shut_down_error,
+    without_init,
+)
+from gradquorum.targets.ray.protocol.messages import Abandoned, Failure, Opened, Resumed, Void
 
 _RESTART_SECONDS = 60.0
 """How long calls wait for a coordinator or shard that is being restarted."""
 _RETRY_SECONDS = 0.1
+_ABANDON_SECONDS = 3.0
+"""How long a constructor that has failed waits for the coordinator to undo it."""
 _POLL_SECONDS = 1.0
 """How often a waiting call checks that Ray is still connected."""
 
@@ -47,8 +58,9 @@ def client_for(shared_name: str, spec: RoundSpec | None, target: Any, create: bo
     Raises:
         InvalidArgumentError: it has another spec.
         LookupError: there is none, and none may be made.
+        UnavailableError: its actors cannot be started, or do not answer within the target's `start_timeout`.
     """
-    deadline = monotonic() + _RESTART_SECONDS
+    deadline = Deadline(target.start_timeout)
     for name in [name for name, other in list(_clients.items()) if not other.usable]:
         _clients.pop(name, None)  # without its lock, which may be held for long; at worst a new one is made twice
     while True:
@@ -62,31 +74,28 @@ def client_for(shared_name: str, spec: RoundSpec | None, target: Any, create: bo
                     actor = make_coordinator(shared_name, spec, target)
                 client = _clients[shared_name] = Client(shared_name, actor)
         _start_releasing()
-        try:
-            return client, *client.open(spec)
-        except _GoneError as gone:
-            with _connecting[shared_name]:
-                if _clients.get(shared_name) is client:
-                    _clients.pop(shared_name, None)
-            if monotonic() > deadline:
-                raise UnavailableError(str(gone)) from gone.__cause__
-            time.sleep(_RETRY_SECONDS)
+        with contextlib.suppress(_GoneError):
+            return client, *client.open(spec, deadline)
+        if deadline.passed:
+            raise UnavailableError(f"the round {shared_name!r} is ending, and its name is not free yet; try again")
+        time.sleep(_RETRY_SECONDS)
 
 
 def find_coordinator(shared_name: str) -> Any:
     """Return the coordinator of that name in this namespace, None if there is none."""
-    try:
-        return connected_ray().get_actor(**actor_name(shared_name))
-    except ValueError:
-        return None
+    return find_actor(shared_name)
 
 
 def make_coordinator(shared_name: str, spec: RoundSpec, target: Any) -> Any:
     """Return the coordinator of that name, creating it if necessary. It creates its own shards."""
+    import ray
+
     from gradquorum.targets.ray.coordinator.actor import Coordinator  # most processes only attach
 
-    actor_class = connected_ray().remote(Coordinator).options(**actor_name(shared_name), **ACTOR_OPTIONS)
-    return actor_class.remote(shared_name, spec, target)
+    actor_class: Any = ray.remote(Coordinator)
+    if not ray.is_initialized():
+        raise shut_down_error()
+    return actor_class.options(**actor_name(shared_name), **ACTOR_OPTIONS).remote(shared_name, spec, target)
 
 
 def timeouts(timeout: float | None) -> Iterator[float | None]:
@@ -94,7 +103,11 @@ def timeouts(timeout: float | None) -> Iterator[float | None]:
     deadline = Deadline(timeout)
     yield timeout
     while True:
-        yield None if timeout is None else deadline.left()
+        yield _seconds_left(deadline)
+
+
+def _seconds_left(deadline: Deadline | None) -> float | None:
+    return None if deadline is None or deadline.timeout is None else deadline.left()
 
 
 def drop(client: Client, number: int) -> None:
@@ -123,7 +136,7 @@ def _release() -> None:
 
 
 class _GoneError(UnavailableError):
-    """The coordinator is about to go, or has gone."""
+    """The coordinator is about to go, or has gone: a constructor tries again with the next one."""
 
 
 class Client:
@@ -133,15 +146,20 @@ class Client:
     """
 
     def __init__(self, shared_name: str, coordinator: Any) -> None:
+        import ray
+
         self.shared_name = shared_name
         self.coordinator = coordinator
         self.token = secrets.token_bytes(16)
         self.in_flight = InFlight()
         self._pid = os.getpid()
-        self._ray = connected_ray()
+        self._ray: Any = ray
         self._connection = connection(self._ray)
-        self._is_in_task = self._ray.get_runtime_context().worker.mode == self._ray.WORKER_MODE
-        self._keepalive = self._new_keepalive()
+        self._is_in_task = runtime_context().worker.mode == ray.WORKER_MODE
+        self._keepalive = self.submit(coordinator.keepalive, self.token)
+        """The pending call by which the coordinator knows that this process is alive."""
+        self._watched: Any = None
+        """The last keepalive whose failure makes this process reconnect."""
         self._lock = new_rlock()
         self.incarnation = 0
         self.reason = ""
@@ -176,6 +194,12 @@ class Client:
 
     # Calls
 
+    def submit(self, method: Any, *arguments: Any) -> Any:
+        """Start a call to an actor. After a shutdown, `method.remote` itself would start a new cluster."""
+        if not self._ray.is_initialized():
+            raise shut_down_error()
+        return method.remote(*arguments)
+
     def get(self, call: Any, timeout: float | None = None) -> Any:
         """Wait for a call to an actor and return its answer.
 
@@ -195,7 +219,7 @@ class Client:
     def wait(self, call: Any, timeout: float | None = None) -> Any:
         """Like `get`, but return a `Failure` instead of raising its error."""
         if self._is_in_task:  # then Ray lends the task's CPU to others while it waits
-            return self._ray.get(call, timeout=timeout)
+            return without_init(self._ray.get)(call, timeout=timeout)
         until = math.inf if timeout is None else monotonic() + timeout
         if threading.current_thread() is threading.main_thread():
             return self._wait_in_main_thread(call, until)
@@ -204,7 +228,7 @@ class Client:
         answer = _future(call)
         while not concurrent.futures.wait([answer], min(max(until - monotonic(), 0.0), _POLL_SECONDS)).done:
             if not self._is_connected:
-                raise _shut_down()
+                raise shut_down_error()
             if monotonic() >= until:
                 raise self._ray.exceptions.GetTimeoutError(f"no answer within {timeout} s")
         return answer.result()
@@ -213,11 +237,11 @@ class Client:
         """Wait in `ray.get`. Ctrl-C could leave a future's lock held, which would block Ray's thread and all calls."""
         while self._is_connected:
             try:
-                return self._ray.get(call, timeout=min(max(until - monotonic(), 0.0), _POLL_SECONDS))
+                return without_init(self._ray.get)(call, timeout=min(max(until - monotonic(), 0.0), _POLL_SECONDS))
             except self._ray.exceptions.GetTimeoutError:
                 if monotonic() >= until:
                     raise
-        raise _shut_down()
+        raise shut_down_error()
 
     def check(self) -> None:
         """Raise if there is no round any more."""
@@ -230,7 +254,7 @@ class Client:
 
     def ask(self, method: Any, number: int, *arguments: Any, once: bool = False) -> Any:
         """Call a method of the coordinator on a handle, retrying after a rollback, and return the answer."""
-        return self.call_with_retry(lambda seen: method.remote(self.token, seen, number, *arguments), once=once)
+        return self.call_with_retry(lambda seen: self.submit(method, self.token, seen, number, *arguments), once=once)
 
     def control(self, number: int, operation: Operation[Any]) -> Any:
         """Run a control operation on a handle, and return the coordinator's answer."""
@@ -267,28 +291,97 @@ class Client:
             if on_void is not None:
                 on_void()
 
-    def open(self, spec: RoundSpec | None) -> tuple[int, Opened]:
-        """Return the number of a new handle."""
-        from ray.exceptions import RayActorError
+    def open(self, spec: RoundSpec | None, deadline: Deadline) -> tuple[int, Opened]:
+        """Return the number of a new handle. If that fails, nothing is left of the attempt.
+
+        Raises:
+            _GoneError: this coordinator's round is over.
+            UnavailableError: its actors cannot be started, or the deadline has passed.
+            GradQuorumError: the coordinator refuses the spec, the folder or the resources.
+        """
+        from ray.exceptions import GetTimeoutError, RayError
 
         number = self.new_number()
         try:
-            self.release()  # the round may have to end first
-            opened: Opened = self.get(self.coordinator.open.remote(self.token, [self._keepalive], number, spec))
-        except (RayActorError, ClosedError, UnavailableError) as error:
-            self._over = find_coordinator(self.shared_name) is None or isinstance(error, ClosedError)
-            raise _GoneError(f"the round {self.shared_name!r} cannot be reached: {error}") from error
-        with self._lock:
-            self._open.add(number)
-            self.shards, self.bounds = opened.shards, opened.bounds
-            if not self.incarnation:
-                self.incarnation = opened.incarnation
-            if self._ray.wait([self._keepalive], timeout=0)[0]:
-                with contextlib.suppress(RayActorError, ClosedError, UnavailableError):  # the next call reports it
-                    self._register(self.incarnation)
+            opened = self._ask_to_open(number, spec, deadline)
+            with self._lock:
+                self._open.add(number)
+                self.shards, self.bounds = opened.shards, opened.bounds
+                if not self.incarnation:
+                    self.incarnation = opened.incarnation
+                with contextlib.suppress(RayError, ClosedError, UnavailableError):  # the next call reports it
+                    if self._has_keepalive_ended:
+                        self._register(self.incarnation)
+                self._watch_keepalive()
+        except _GoneError:
+            self._over = True
+            raise
+        except GetTimeoutError:
+            raise self._timeout_error(self._abandon(number), deadline) from None
+        except BaseException:
+            self._abandon(number)
+            raise
         return number, opened
 
-    def close(self, number: int, *, for_all: bool) -> int:
+    def _ask_to_open(self, number: int, spec: RoundSpec | None, deadline: Deadline) -> Opened:
+        """Ask for a handle, again and again while the coordinator is being restarted."""
+        from ray.exceptions import GetTimeoutError, RayActorError, RayError, RayTaskError
+
+        while True:
+            try:
+                self.release(deadline)  # the round may have to end first
+                if not self.incarnation and self._has_keepalive_ended:  # later, `_register` renews it
+                    self._keepalive = self.submit(self.coordinator.keepalive, self.token)
+                call = self.submit(self.coordinator.open, self.token, [self._keepalive], number, spec)
+                opened: Opened = self.get(call, _seconds_left(deadline))
+                return opened
+            except ClosedError as error:
+                raise _GoneError(str(error)) from error
+            except GetTimeoutError:
+                raise
+            except RayError as error:
+                is_gone = self._is_gone
+                never_ran = not isinstance(error, RayActorError) or error.actor_init_failed
+                if isinstance(error, RayTaskError) or (is_gone and never_ran):
+                    raise UnavailableError(
+                        f"Ray cannot run the coordinator of {self.shared_name!r}; check that every node has this "
+                        f"version of gradquorum and the job's runtime environment. Ray says: {error}"
+                    ) from error
+                if is_gone:
+                    raise _GoneError(str(error)) from error
+                if deadline.passed:
+                    raise GetTimeoutError(str(error)) from error
+            time.sleep(_RETRY_SECONDS)
+
+    def _abandon(self, number: int) -> Abandoned | None:
+        """Undo an `open` in any state. Return the coordinator's answer, None if there is none in time."""
+        from ray.exceptions import RayError
+
+        self._open.discard(number)
+        deadline, answer = Deadline(_ABANDON_SECONDS), None
+        with contextlib.suppress(RayError, GradQuorumError):
+            answer = self.get(self.submit(self.coordinator.abandon, self.token, number), deadline.left())
+            while answer.is_ending and not deadline.passed and not self._is_gone:
+                time.sleep(_RETRY_SECONDS)
+        return answer
+
+    def _timeout_error(self, answer: Abandoned | None, deadline: Deadline) -> UnavailableError:
+        cause, cure = "its coordinator does not answer", "allow more time with Target(start_timeout=...)"
+        if answer is not None and answer.unanswered:
+            cause = f"Ray has not started the shards {list(answer.unanswered)}"
+            if answer.resources:
+                cause += f", each of which requires {answer.resources}"
+                cure = f"ask for resources that the cluster has free (see `ray status`), or {cure}"
+        elif answer is not None:
+            cause = "it is still starting"
+        if answer is None or not answer.is_ending:
+            name, namespace = actor_name(self.shared_name).values()
+            cure += f". To end the round instead: ray.kill(ray.get_actor({name!r}, namespace={namespace!r}))"
+        return UnavailableError(
+            f"the round {self.shared_name!r} is not ready after {deadline.timeout} s: {cause}; {cure}"
+        )
+
+    def close(self, number: int, *, for_all: bool, timeout: float | None = None) -> int:
         """Close a handle; return how many gradients that discarded.
 
         Only a close for all is retried: a restarted coordinator has forgotten the handle anyway.
@@ -301,17 +394,17 @@ class Client:
         while True:
             seen = self.incarnation
             try:
-                count: int = self.get(self.coordinator.close.remote(self.token, number, for_all))
+                count: int = self.get(self.submit(self.coordinator.close, self.token, number, for_all), timeout)
                 return count
             except RayError as error:
                 if not for_all:
                     raise
                 self.resume(seen, error)
 
-    def release(self) -> None:
+    def release(self, deadline: Deadline | None = None) -> None:
         """Close the handles that were dropped, also those that another thread is about to close."""
         for number in self.dropped.copy():
-            self.close(number, for_all=False)
+            self.close(number, for_all=False, timeout=_seconds_left(deadline))
             with contextlib.suppress(ValueError):  # that thread was faster
                 self.dropped.remove(number)
 
@@ -325,16 +418,24 @@ class Client:
         """Let a worker leave, whatever it has joined over."""
         with self._lock:
             self._joined.discard(worker)
-        leave = self.coordinator.leave.remote
-        self.call_with_retry(lambda seen: leave(self.token, seen, worker))
+        self.call_with_retry(lambda seen: self.submit(self.coordinator.leave, self.token, seen, worker))
 
     # Incarnations
 
-    def _new_keepalive(self) -> Any:
-        """Start the pending call by which the coordinator knows that this process is alive."""
-        keepalive = self.coordinator.keepalive.remote(self.token)
-        Daemon(functools.partial(self._watch, keepalive), "keepalive").start()
-        return keepalive
+    @property
+    def _has_keepalive_ended(self) -> bool:
+        return bool(without_init(self._ray.wait)([self._keepalive], timeout=0)[0])
+
+    @property
+    def _is_gone(self) -> bool:
+        """Whether the coordinator is dead and will not be restarted. Its name may be in use again."""
+        return actor_id(find_coordinator(self.shared_name)) != actor_id(self.coordinator)
+
+    def _watch_keepalive(self) -> None:
+        """Watch the keepalive, once it is registered: one that fails during a retry must not start a thread."""
+        if self._watched is not self._keepalive:
+            self._watched = self._keepalive
+            Daemon(functools.partial(self._watch, self._keepalive), "keepalive").start()
 
     def _watch(self, keepalive: Any) -> None:
         """Reconnect when the keepalive ends. Runs outside the main thread, where Ctrl-C could leave a future locked."""
@@ -349,10 +450,16 @@ class Client:
             Daemon(self._try_to_reconnect, "reconnect").start()
 
     def _try_to_reconnect(self) -> None:
+        """Keep trying while a handle is open: a restarted coordinator to which nobody reconnects ends its round."""
         from ray.exceptions import RayError
 
-        with contextlib.suppress(GradQuorumError, RayError):  # the next call reports it
-            self.resume(self.incarnation)
+        while True:
+            with contextlib.suppress(GradQuorumError, RayError):  # the next call reports it
+                self.resume(self.incarnation)
+                return
+            time.sleep(_POLL_SECONDS)
+            if not (self.usable and self._open):
+                return
 
     def resume(self, seen: int, error: BaseException | None = None) -> None:
         """Move on to the current incarnation after `seen` has ended, and work out which gradients were lost.
@@ -380,7 +487,7 @@ class Client:
                     self._over = True
                     raise
                 except RayActorError as reason:
-                    self.check()  # after a shutdown, looking for the coordinator would start Ray again
+                    self.check()
                     self._check_restarting(reason, deadline)
                 except self._ray.exceptions.GetTimeoutError as reason:
                     raise UnavailableError(f"the round {self.shared_name!r} does not come back") from reason
@@ -397,18 +504,18 @@ class Client:
         """Register this process with the coordinator, with a pending keepalive. The caller holds the lock."""
         asked = {*self._joined, *self.in_flight.workers}
         while True:
-            if self._ray.wait([self._keepalive], timeout=0)[0]:
-                self._keepalive = self._new_keepalive()
+            if self._has_keepalive_ended:
+                self._keepalive = self.submit(self.coordinator.keepalive, self.token)
             options = self.token, seen, [self._keepalive], tuple(self._open), tuple(self._joined), tuple(asked)
-            resumed: Resumed = self.get(self.coordinator.resume.remote(*options), timeout=_RESTART_SECONDS)
+            resumed: Resumed = self.get(self.submit(self.coordinator.resume, *options), timeout=_RESTART_SECONDS)
             # A keepalive that has ended went to the coordinator before its restart, and needs replacing.
-            if not self._ray.wait([self._keepalive], timeout=0)[0]:
+            if not self._has_keepalive_ended:
+                self._watch_keepalive()
                 return resumed
 
     def _check_restarting(self, reason: BaseException, deadline: float) -> None:
         """Pause before a retry if the coordinator is restarting; raise if it is gone or the deadline has passed."""
-        found = find_coordinator(self.shared_name)
-        if found is None or found._actor_id != self.coordinator._actor_id:  # the name may be in use again
+        if self._is_gone:
             self._over = True
             raise ClosedError("the round has been closed; make a new accumulator or group to go on") from reason
         if monotonic() > deadline:
@@ -428,8 +535,4 @@ def _future(call: Any) -> concurrent.futures.Future[Any]:
         future: concurrent.futures.Future[Any] = call.future()
         return future
     except AttributeError as error:  # raised inside Ray after its shutdown
-        raise _shut_down() from error
-
-
-def _shut_down() -> UnavailableError:
-    return UnavailableError("Ray was shut down during a call", outcome_known=False)
+        raise shut_down_error() from error

@@ -98,7 +98,7 @@ class Taker:
 
         def merge(seen: int, detached: Detached) -> Detached | Void:
             calls = [actor.merge_remotely.options(num_returns=2) for actor in client.shards]
-            returns = [call.remote(seen, detached.plans) for call in calls]
+            returns = [client.submit(call, seen, detached.plans) for call in calls]
             void = next((error for error in [client.get(error) for error, _ in returns] if error is not None), None)
             references[:] = [results for _, results in returns]
             return detached if void is None else void._replace(began=True)
@@ -107,7 +107,7 @@ class Taker:
 
     def _send(self, method: Any, seen: int, take: int, request: _Request) -> Any:
         """Call the coordinator's `take` or `enqueue`."""
-        return method.remote(self._client.token, seen, self._number, take, *request.options())
+        return self._client.submit(method, self._client.token, seen, self._number, take, *request.options())
 
     def _receive(
         self,
@@ -163,7 +163,7 @@ class Taker:
     def _merge(self, seen: int, detached: Detached) -> Merged | Void:
         """Have the shards merge a round, and return it as one."""
         client = self._client
-        calls = [actor.merge.remote(seen, detached.plans) for actor in client.shards]
+        calls = [client.submit(actor.merge, seen, detached.plans) for actor in client.shards]
         each = [client.get(call) for call in calls]
         void = next((answer for answer in each if type(answer) is Void), None)
         if void is not None:
@@ -198,7 +198,7 @@ class Taker:
         while True:
             seen = client.incarnation
             try:
-                answer = client.get(client.coordinator.deliver.remote(client.token, take, final))
+                answer = client.get(client.submit(client.coordinator.deliver, client.token, take, final))
             except RayError as error:
                 client.resume(seen, error)
                 continue
@@ -214,10 +214,11 @@ class Taker:
         """Undo a take in any state: remove it from the queue, or keep its round for the next take."""
         from ray.exceptions import RayError
 
-        if self._client.usable:
+        client = self._client
+        if client.usable:
             is_back: Any = True
             try:
-                is_back = self._client.get(self._client.coordinator.give_back.remote(self._client.token, take))
+                is_back = client.get(client.submit(client.coordinator.give_back, client.token, take))
             except RayError as error:
                 is_back = Void(str(error))
             except GradQuorumError:
@@ -265,8 +266,9 @@ class Taker:
         """Take a take out of the queue; False if it has been decided already."""
         from ray.exceptions import RayError
 
+        client = self._client
         with contextlib.suppress(RayError, GradQuorumError):
-            return bool(self._client.get(self._client.coordinator.withdraw.remote(self._client.token, take)))
+            return bool(client.get(client.submit(client.coordinator.withdraw, client.token, take)))
         return False
 
     def _start(
@@ -281,7 +283,7 @@ class Taker:
         """Wait for a take in a thread, which calls one of the callbacks. Take again if `on_result` returns False."""
         coordinator = self._client.coordinator
         # Call now, not in the thread, so that a later close finds this take waiting.
-        made = self._client.incarnation, coordinator.await_take.remote(self._client.token, take)
+        made = self._client.incarnation, self._client.submit(coordinator.await_take, self._client.token, take)
 
         def run() -> None:
             try:

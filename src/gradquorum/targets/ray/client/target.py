@@ -26,6 +26,7 @@ from gradquorum.targets.ray.client.pipeline import SubmittingTarget
 from gradquorum.targets.ray.client.session import Client, client_for, drop, timeouts
 from gradquorum.targets.ray.client.take import Taker
 from gradquorum.targets.ray.client.unpickling import attach_unpickled
+from gradquorum.targets.ray.cluster import connected_ray
 from gradquorum.targets.ray.options import Target
 from gradquorum.targets.ray.protocol.messages import Detached, Opened
 from gradquorum.targets.ray.protocol.sharding import owned_copy
@@ -46,13 +47,14 @@ def open_on_ray(target: Any, shared_name: str, spec: RoundSpec | None, create: b
         ClosedError: `create` is False and there is no such round.
         InvalidArgumentError: the round of that name was made from another spec, there is none to attach to, or it
             weighs late gradients by a function of the user's.
-        UnavailableError: there is no cluster.
+        UnavailableError: there is no cluster, or the round's actors are not ready within `start_timeout`.
         GradQuorumError: Ray is not installed.
     """
     if target == "ray":
         target = Target()
     if spec is not None:
         to_words(spec.options.staleness)  # refuses a function of the user's, which the coordinator may not have
+    connected_ray()
     attach = functools.partial(_open, target, shared_name, spec, create)
     return attach() if create else attach_unpickled(attach, target, shared_name)
 
@@ -171,7 +173,7 @@ class RayTarget(AbstractTarget):
         client, left = self._client, timeouts(timeout)
 
         def call(seen: int) -> Any:
-            return client.coordinator.wait_published.remote(client.token, seen, self._number, step, next(left))
+            return client.submit(client.coordinator.wait_published, client.token, seen, self._number, step, next(left))
 
         # Report losses before each retry: the step may be waiting for the lost gradients.
         published: int = client.call_with_retry(call, on_void=self._report)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import logging
 from collections.abc import Callable, Coroutine, Mapping, Sequence
@@ -16,16 +17,15 @@ from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import monotonic
 from gradquorum.targets.futures import reclaim_abandoned
-from gradquorum.targets.ray.cluster import ACTOR_OPTIONS, actor_name, connected_ray
 from gradquorum.targets.ray.coordinator.apply import ApplyHandler
 from gradquorum.targets.ray.coordinator.checkpoints import CheckpointFile
 from gradquorum.targets.ray.coordinator.control import ControlHandler
 from gradquorum.targets.ray.coordinator.leases import Leases
+from gradquorum.targets.ray.coordinator.placement import is_shard_gone, make_shards
 from gradquorum.targets.ray.coordinator.recovery import Recovery
 from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.coordinator.take import TakeQueue
-from gradquorum.targets.ray.protocol.messages import Failure, Opened, Resumed, Void
-from gradquorum.targets.ray.shard import Shard
+from gradquorum.targets.ray.protocol.messages import Abandoned, Failure, Opened, Resumed, Void
 
 C = TypeVar("C", bound=Callable[..., Coroutine[Any, Any, Any]])
 
@@ -37,23 +37,8 @@ _END_SECONDS = 0.2
 """How long an ended coordinator stays alive to send its last replies."""
 _MAX_WAITS = 4096
 """Calls that may wait at the same time, each in a thread that costs nothing while it waits."""
-_NAMED_OPTIONS = ("num_cpus", "num_gpus", "memory", "accelerator_type", "scheduling_strategy")
-"""The keys of `Target.resources` that are arguments of `ray.remote`; all others are custom resources."""
 
 _logger = logging.getLogger("gradquorum")
-
-
-def make_shards(shared_name: str, spec: RoundSpec, target: Any) -> tuple[Any, ...]:
-    """Return the shards of a round, creating them if necessary: a restarted coordinator finds its old ones."""
-    named = {name: value for name, value in target.resources.items() if name in _NAMED_OPTIONS}
-    custom = {name: value for name, value in target.resources.items() if name not in _NAMED_OPTIONS}
-    named.setdefault("scheduling_strategy", "SPREAD")  # so that not all die with one node
-    options = {**ACTOR_OPTIONS, **named, "resources": custom}
-    shard_class = connected_ray().remote(Shard)
-    return tuple(
-        shard_class.options(**actor_name(f"{shared_name}:shard:{i}"), **options).remote(spec, i, target.num_shards)
-        for i in range(target.num_shards)
-    )
 
 
 def _rpc(method: C) -> C:
@@ -87,42 +72,77 @@ class Coordinator:
     def __init__(self, shared_name: str, spec: RoundSpec, target: Any) -> None:
         self._shared_name = shared_name
         self._spec = spec
-        self._actors = make_shards(shared_name, spec, target)
+        self._resources = target.resources
         self._is_detached = target.lifetime == "detached"
         self._threads = ThreadPoolExecutor(_MAX_WAITS, thread_name_prefix="gradquorum")
         self._sessions: dict[bytes, Session] = {}
         self._is_over = False
-        checkpoint = None if target.folder is None else CheckpointFile(target.folder, shared_name)
-        self.recovery = Recovery(spec, self._actors, target.bounds, self._threads, self._sessions, checkpoint)
+        self._was_opened = False
+        self._deserted_since = 0.0
+        self._actors: tuple[Any, ...] = ()
+        checkpoint = failure = None
+        try:
+            checkpoint = None if target.folder is None else CheckpointFile(target.folder, shared_name)
+            self._actors = make_shards(shared_name, spec, target)
+        except GradQuorumError as error:  # if it were raised here, the client would get only its text
+            failure = error
+        is_gone = functools.partial(is_shard_gone, shared_name)
+        self.recovery = Recovery(spec, self._actors, target.bounds, self._threads, self._sessions, checkpoint, is_gone)
+        if failure is not None:
+            self.recovery.fail(failure)
         self._leases = Leases(self.recovery)
         self._takes = TakeQueue(self.recovery, self._sessions)
         self._applies = ApplyHandler(self.recovery, self._leases, may_wait=spec.options.max_bytes is not None)
         self._control = ControlHandler(self.recovery, self._leases)
+        self._leaving = asyncio.ensure_future(self._end_if_deserted())  # its clients may have died already
 
     # Sessions and handles
 
     async def keepalive(self, token: bytes) -> None:
         """Stay pending until the session ends. The reference to this call fails when the client process dies."""
-        session = self._session(token)  # before the wait: a session that ends meanwhile must not be created again
-        await self.recovery.ready()
-        await session.ended.wait()
+        await self._session(token).ended.wait()
+
+    async def wait_for_death(self) -> None:
+        """Never return: the call fails when this actor dies, which tells a shard."""
+        await asyncio.Event().wait()
 
     async def open(self, token: bytes, keepalive: list[Any], number: int, spec: RoundSpec | None) -> Any:
         """Give a process a handle, as `Opened`."""
         if self._is_over:  # it is only sending its last replies, and may never have been ready
             return Failure(ClosedError("the round has been closed"))
-        self._watch(self._session(token), keepalive)  # before the round is ready: its shards may never be scheduled
-        return await self._open(token, number, spec)
+        session = self._session(token)
+        self._watch(session, keepalive)  # before the round is ready: its shards may never be scheduled
+        session.opening.add(number)
+        try:
+            with contextlib.suppress(GradQuorumError, MemoryError):  # `_open` reports it
+                await self.recovery.ready()  # the client sets the time limit
+            if self.recovery.is_lost and self._may_have_been_used:  # then this client makes the next round
+                self._end()
+                return Failure(ClosedError("the round has been closed"))
+            return await self._open(session, number, spec)
+        finally:
+            session.opening.discard(number)
+
+    async def abandon(self, token: bytes, number: int) -> Abandoned:
+        """Undo an `open` that failed or was given up."""
+        session = self._session(token)
+        session.cancelled.append(number)
+        session.opening.discard(number)
+        if number in session.handles:
+            self._undoing = asyncio.ensure_future(self._close(token, number, False))
+        self._end_if_unwanted()
+        return Abandoned(self._is_over, tuple(sorted(self.recovery.unanswered)), self._resources)
 
     @_rpc
-    async def _open(self, token: bytes, number: int, spec: RoundSpec | None) -> Opened:
-        if self._is_over:
+    async def _open(self, session: Session, number: int, spec: RoundSpec | None) -> Opened:
+        if self._is_over or number in session.cancelled or session.ended.is_set():
             raise ClosedError("the round has been closed")
         if spec is not None:
             self._spec.check_same(self._shared_name, spec)
         handle = self.recovery.host.round.open()
         assert handle is not None
-        self._session(token).handles[number] = handle
+        session.handles[number] = handle
+        self._was_opened = True
         host, bounds = self.recovery.host, self.recovery.shards.bounds
         return Opened(
             host.engine_name, self._spec, self.recovery.incarnation, self._actors, bounds, host.round.num_workers
@@ -210,10 +230,12 @@ class Coordinator:
             await keepalive
         except RayActorError:  # a call to our predecessor, which says nothing about the client
             session.watch = None
+            self._leaving = asyncio.ensure_future(self._end_if_deserted())
             return
         except RayError as error:
             _logger.info("a process has ended: %s", error)
         session.ended.set()
+        self._end_if_unwanted()
         self._leaving = asyncio.ensure_future(self._end_if_deserted())
         await self.recovery.ready()
         self._sessions.pop(session.token, None)
@@ -229,14 +251,29 @@ class Coordinator:
 
     @property
     def _is_deserted(self) -> bool:
-        return not self._is_detached and all(session.ended.is_set() for session in self._sessions.values())
+        return not any(session.is_live for session in self._sessions.values())
 
     async def _end_if_deserted(self) -> None:
-        """End a round whose clients have all died, unless a new one comes. Works even if the round is not ready."""
+        """End a round without live clients, unless one comes. Works even if the round is not ready.
+
+        A detached round ends only if nobody has ever had it.
+        """
         if self._is_deserted:
+            self._deserted_since = since = monotonic()
             await asyncio.sleep(_GRACE_SECONDS)
-            if self._is_deserted:
+            is_latest = since == self._deserted_since  # else a client has come and gone, and its grace period runs
+            if is_latest and self._is_deserted and not (self._is_detached and self._may_have_been_used):
                 self._end()
+
+    def _end_if_unwanted(self) -> None:
+        """End a round that nobody has had or is waiting for, so that a failed start leaves nothing."""
+        is_wanted = any(session.opening and session.is_live for session in self._sessions.values())
+        if not (is_wanted or self._may_have_been_used):
+            self._end()
+
+    @property
+    def _may_have_been_used(self) -> bool:
+        return self._was_opened or not self.recovery.is_new
 
     def _end(self) -> None:
         """End this actor and the shards, once the last replies are sent and the last rounds delivered."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import itertools
 import logging
 import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
@@ -25,6 +26,8 @@ from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.protocol.messages import Key, Void
 
 _RETRY_SECONDS = 0.1
+_RETRIES_PER_LOOKUP = 10
+"""After so many failed calls to a shard, Ray is asked whether it is being restarted at all."""
 _LOCK_SECONDS, _NEW_LOCK_SECONDS = 120.0, 5.0
 """How long a restarted coordinator, and a new one, wait for a killed predecessor's lock on the checkpoint file.
 
@@ -50,7 +53,9 @@ class Recovery:
         threads: Executor,
         sessions: Mapping[bytes, Session],
         checkpoint: CheckpointFile | None,
+        is_gone: Callable[[int], bool] = lambda shard: False,
     ) -> None:
+        self._is_gone = is_gone
         self._spec = spec
         self._actors = actors
         self._bounds = bounds
@@ -76,6 +81,8 @@ class Recovery:
         """The time by which all live clients will have reconnected."""
         self.is_lost = False
         """Whether recovery has failed for good: there is no state to start from."""
+        self.unanswered: set[int] = set()
+        """The shards that an incarnation is waiting for in order to begin."""
         self.incarnation = 0
         self.committed: CommittedState
         self.shards: Shards
@@ -84,13 +91,14 @@ class Recovery:
         """The coordinator's own handle: the round outlives processes that die."""
 
     async def ready(self, timeout: float | None = None) -> None:
-        """Wait until an incarnation has begun. The first one has no time limit: a cluster may have to grow.
+        """Wait until an incarnation has begun. For the first one the clients set the limit, their `start_timeout`.
 
         Raises:
             UnavailableError: a later one has not begun within the timeout.
         """
         if self._beginning is None:
-            self._beginning = asyncio.ensure_future(self._begin_first())
+            self._start(self._begin_first())
+        assert self._beginning is not None
         until = None if timeout is None or not self._has_begun else monotonic() + timeout
         while not self._beginning.done():
             left = None if until is None else until - monotonic()
@@ -99,6 +107,29 @@ class Recovery:
             await asyncio.wait([self._beginning], timeout=left)
         self._beginning.result()
 
+    def fail(self, error: Exception) -> None:
+        """Never begin: `ready` raises this error."""
+        self._beginning = asyncio.get_running_loop().create_future()
+        self._beginning.set_exception(error)
+        self.is_lost = True
+
+    def _start(self, beginning: Coroutine[Any, Any, None]) -> None:
+        """Begin an incarnation in the background. If that fails, the round is lost; the next client makes a new one."""
+
+        async def begin() -> None:
+            try:
+                await beginning
+            except Exception:
+                self.is_lost = True
+                raise
+
+        self._beginning = asyncio.ensure_future(begin())
+
+    @property
+    def is_new(self) -> bool:
+        """Whether this is the coordinator's first life, so that it knows everybody who has used the round."""
+        return not was_restarted()
+
     async def _begin_first(self) -> None:
         """Begin the first incarnation, or the first after the coordinator was restarted."""
         found = await self._call_all("rollback_point")
@@ -106,16 +137,12 @@ class Recovery:
         if known:
             self._reconnected_by = monotonic() + _RECONNECT_SECONDS
         if not known and self.checkpoint is None and was_restarted():
-            self.is_lost = True  # to begin from nothing would let what was delivered count again
+            # To begin from nothing would let what was delivered count again.
             raise UnavailableError(
                 "the coordinator and all shards have died together, and with them the marks of what was delivered; "
                 "make a new accumulator or group of that name to go on"
             )
-        try:
-            await self._begin(CommittedState(max(known, key=lambda recorded: recorded[:2], default=None)))
-        except Exception:
-            self.is_lost = True  # its file does not fit or cannot be read; the next client creates a new coordinator
-            raise
+        await self._begin(CommittedState(max(known, key=lambda recorded: recorded[:2], default=None)))
 
     def roll_back(self, reason: str) -> None:
         """Declare the open round void and begin the next incarnation."""
@@ -126,7 +153,7 @@ class Recovery:
         self.reason = reason
         self.committed.capture(self.host, self.keeper)
         self.incarnation += 1
-        self._beginning = asyncio.ensure_future(self._begin(self.committed))
+        self._start(self._begin(self.committed))
         self.host.round.close(self.keeper, for_all=True)  # wakes the waiting calls, which then answer `Void`
 
     @property
@@ -218,17 +245,31 @@ class Recovery:
         return self.writer is None or await self.writer.save()
 
     async def _call_all(self, method: str, *arguments: Any) -> list[Any]:
-        """Call all shards, retrying those that are being restarted."""
-        return list(await asyncio.gather(*[self._call_with_retry(actor, method, *arguments) for actor in self._actors]))
+        """Call all shards, retrying those that are being restarted.
 
-    async def _call_with_retry(self, actor: Any, method: str, *arguments: Any) -> Any:
-        from ray.exceptions import RayActorError
+        Raises:
+            UnavailableError: one cannot be started, or is dead for good.
+        """
+        shards = range(len(self._actors))
+        self.unanswered = set(shards)
+        return list(await asyncio.gather(*[self._call_with_retry(shard, method, *arguments) for shard in shards]))
 
-        while True:
+    async def _call_with_retry(self, shard: int, method: str, *arguments: Any) -> Any:
+        from ray.exceptions import RayError
+
+        for attempt in itertools.count(1):
             try:
-                return await getattr(actor, method).remote(*arguments)
-            except RayActorError:
+                answer = await getattr(self._actors[shard], method).remote(*arguments)
+            except RayError as error:
+                if attempt % _RETRIES_PER_LOOKUP == 0 and self._is_gone(shard):
+                    raise UnavailableError(
+                        f"the round is over, because Ray cannot run shard {shard}; remove the cause, then make a new "
+                        f"accumulator or group of that name. Ray says: {error}"
+                    ) from None
                 await asyncio.sleep(_RETRY_SECONDS)
+            else:
+                self.unanswered.discard(shard)
+                return answer
 
     def _watch_all(self) -> None:
         self.stop()

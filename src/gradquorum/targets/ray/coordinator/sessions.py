@@ -34,14 +34,21 @@ class Session:
     def __init__(self, token: bytes) -> None:
         self.token = token
         self.handles: dict[int, Handle] = {}
+        self.opening: set[int] = set()
+        """The numbers of the handles that wait for the round to be ready."""
         self.takes: dict[int, Take] = {}
         self.cancelled: deque[int] = deque(maxlen=_MAX_CANCELLED)
-        """Numbers of takes and gradients that were cancelled before they arrived: Ray may reorder calls."""
+        """Numbers of handles, takes and gradients that were cancelled before they arrived: Ray may reorder calls."""
         self.waiting: dict[int, Deadline] = {}
         """The deadlines of the offers that may be waiting for memory, by the number in their key."""
         self.workers: set[Worker] = set()
         self.ended = asyncio.Event()
         self.watch: asyncio.Future[Any] | None = None
+
+    @property
+    def is_live(self) -> bool:
+        """Whether the process has registered, so that its death would be noticed, and has not died."""
+        return self.watch is not None and not self.ended.is_set()
 
     def forget_take(self, number: int) -> None:
         """Release a delivered round, which then cannot be given back."""

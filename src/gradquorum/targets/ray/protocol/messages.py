@@ -141,6 +141,17 @@ class Opened(NamedTuple):
     """The number of workers that were live already."""
 
 
+class Abandoned(NamedTuple):
+    """The reply to giving up opening a handle."""
+
+    is_ending: bool
+    """Whether the round's actors are about to end."""
+    unanswered: tuple[int, ...]
+    """The shards that the round is waiting for."""
+    resources: Mapping[str, Any]
+    """What each shard requires of its node."""
+
+
 class Judged(NamedTuple):
     """The answer to one offer."""
 

@@ -1,0 +1,70 @@
+"""The creation of a round's shards.
+
+A shard's name contains the actor id of its coordinator. So a restarted coordinator finds its own shards again, and no
+coordinator ever finds those of another round, which may have another spec, number or resources.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from gradquorum.core.errors import InvalidArgumentError, UnavailableError
+from gradquorum.core.inputs.specs import RoundSpec
+from gradquorum.targets.ray.cluster import ACTOR_OPTIONS, actor_name, find_actor, runtime_context
+from gradquorum.targets.ray.shard import Shard
+
+_NAMED_OPTIONS = ("num_cpus", "num_gpus", "memory", "accelerator_type", "scheduling_strategy")
+"""The keys of `Target.resources` that are arguments of `ray.remote`; all others are custom resources."""
+
+
+def make_shards(shared_name: str, spec: RoundSpec, target: Any) -> tuple[Any, ...]:
+    """Return the shards of the calling coordinator, creating them if necessary.
+
+    Raises:
+        InvalidArgumentError: Ray refuses the target's resources.
+    """
+    import ray
+
+    owner = shared_name, runtime_context().get_actor_id()
+    _kill_orphans(*owner)
+    named = {name: value for name, value in target.resources.items() if name in _NAMED_OPTIONS}
+    custom = {name: value for name, value in target.resources.items() if name not in _NAMED_OPTIONS}
+    named.setdefault("scheduling_strategy", "SPREAD")  # so that not all die with one node
+    options = {**ACTOR_OPTIONS, **named, "resources": custom}
+    shard_class: Any = ray.remote(Shard)
+    try:
+        classes = [
+            shard_class.options(**actor_name(_shard_name(shared_name, i)), **options) for i in range(target.num_shards)
+        ]
+        return tuple(one.remote(spec, i, target.num_shards, owner) for i, one in enumerate(classes))
+    except (TypeError, ValueError) as error:
+        raise InvalidArgumentError(
+            f"resources: expected {', '.join(_NAMED_OPTIONS)} or custom resources as `ray.remote` takes them, got "
+            f"{target.resources!r}: {error}"
+        ) from error
+
+
+def is_shard_gone(shared_name: str, index: int) -> bool:
+    """Return whether a shard of the calling coordinator is known to be dead, and Ray will not restart it."""
+    try:
+        return find_actor(_shard_name(shared_name, index)) is None
+    except UnavailableError:
+        return False
+
+
+def _shard_name(shared_name: str, index: int) -> str:
+    return f"{shared_name}:shard:{index}:{runtime_context().get_actor_id()}"
+
+
+def _kill_orphans(shared_name: str, coordinator_id: str) -> None:
+    """Kill the shards of earlier coordinators of that name: one that was never placed cannot end itself."""
+    import ray
+
+    ours = actor_name(shared_name)
+    pattern = re.compile(rf"{re.escape(ours['name'])}(:shard:\d+:([0-9a-f]{{{len(coordinator_id)}}}))")
+    listed: list[Any] = ray.util.list_named_actors(all_namespaces=True)
+    for one in listed:
+        match = pattern.fullmatch(one["name"])
+        if match and match[2] != coordinator_id and (orphan := find_actor(shared_name + match[1])) is not None:
+            ray.kill(orphan)

@@ -1,0 +1,97 @@
+"""Retries leave no threads behind and never start Ray. Uses Ray's module, but no cluster."""
+
+import pickle
+import threading
+from concurrent.futures import Future
+from types import SimpleNamespace
+
+import pytest
+
+import gradquorum as gq
+from gradquorum.core.inputs.specs import Options, RoundSpec
+from gradquorum.ray import Target
+from gradquorum.targets.ray import cluster
+from gradquorum.targets.ray.client import session
+from gradquorum.targets.ray.client.take import Taker
+
+pytestmark = pytest.mark.frameworks
+
+SPEC = RoundSpec("sparse", {"": gq.SparseSpec("float64", (100, 1), "SUM")}, Options())
+
+
+@pytest.fixture
+def ray(monkeypatch):
+    """Ray's module as after a shutdown, on which `init` fails the test."""
+    ray = pytest.importorskip("ray")
+    monkeypatch.setattr(ray, "init", lambda *_, **__: pytest.fail("ray.init was called"))
+    monkeypatch.setattr(ray, "is_initialized", lambda: False)
+    monkeypatch.setattr(ray._private.worker.global_worker, "node", None)
+    monkeypatch.setattr(type(ray._private.worker.global_worker), "connected", False)
+    return ray
+
+
+@pytest.fixture
+def client(ray):
+    """A session whose calls start Ray, as those to real actors do."""
+    method = SimpleNamespace(remote=lambda *_: ray.init())
+    client = object.__new__(session.Client)
+    client.coordinator = SimpleNamespace(withdraw=method, deliver=method, close=method)
+    client._ray, client._is_in_task, client._keepalive = ray, True, None
+    client.token, client.incarnation = b"me", 1
+    return client
+
+
+def test_lookup_after_a_shutdown_does_not_start_ray(ray):
+    with pytest.raises(gq.UnavailableError, match="shut down"):
+        session.find_coordinator("emb")
+    assert cluster.connection(ray) is None
+
+
+def test_waits_after_a_shutdown_do_not_start_ray(ray, client):
+    for wait in (lambda: client.wait(None), lambda: client._has_keepalive_ended):
+        with pytest.raises(ray.exceptions.RaySystemError, match="has not been started"):
+            wait()
+
+
+def test_calls_after_a_shutdown_do_not_start_ray(client):
+    taker = Taker(client, 0, SPEC)
+    assert not taker._withdraw(1)
+    for call in (lambda: taker._deliver(1), lambda: client.close(0, for_all=True)):
+        with pytest.raises(gq.UnavailableError, match="shut down"):
+            call()
+
+
+def test_constructor_starts_no_threads_while_it_waits_for_a_coordinator_that_never_comes_back(ray, monkeypatch):
+    calls, started = [], []
+
+    def remote(*_):
+        calls.append(Future())
+        calls[-1].set_exception(ray.exceptions.ActorUnavailableError("restarting", None))
+        return SimpleNamespace(future=lambda answer=calls[-1]: answer)
+
+    method = SimpleNamespace(remote=remote)
+    coordinator = SimpleNamespace(_actor_id=b"1", keepalive=method, open=method, abandon=method)
+    context = SimpleNamespace(
+        get_job_id=str, get_node_id=str, namespace="mine", worker=SimpleNamespace(mode=ray.WORKER_MODE)
+    )
+    monkeypatch.setattr(ray, "is_initialized", lambda: True)
+    monkeypatch.setattr(ray, "get_runtime_context", lambda: context)
+    monkeypatch.setattr(ray, "get_actor", lambda **_: coordinator)
+    monkeypatch.setattr(ray, "get", lambda call, timeout: call.future().result())
+    monkeypatch.setattr(ray, "wait", lambda calls, timeout: (calls, []))
+    monkeypatch.setattr(session, "_clients", {})
+    monkeypatch.setattr(session, "_start_releasing", lambda: None)
+    monkeypatch.setattr(session, "_RETRY_SECONDS", 0.001)
+    monkeypatch.setattr(threading.Thread, "start", lambda thread: started.append(thread.name))
+    with pytest.raises(gq.UnavailableError, match=r"not ready after 0\.2 s: its coordinator does not answer"):
+        gq.attach("emb", Target(start_timeout=0.2))
+    assert len(calls) > 4
+    assert started == []
+
+
+def test_target_that_was_pickled_without_a_start_timeout_gets_the_default(monkeypatch):
+    _, state = Target(3).__getstate__()
+    del state["start_timeout"]
+    monkeypatch.setattr(Target, "__getstate__", lambda self: (None, state))
+    target = pickle.loads(pickle.dumps(Target()))
+    assert (target.num_shards, target.start_timeout) == (3, 60.0)
