@@ -55,6 +55,9 @@ def _held_lock() -> Any:
 class PendingTarget:
     """A proxy for a target that is still attaching. Each use waits for that, and raises its error, if any."""
 
+    is_inheritable = False
+    """Like all that an accumulator's constructor reads, it must not wait: Ray's lock is held then."""
+
     def __init__(self, attached: concurrent.futures.Future[AbstractTarget], address: Any, shared_name: str) -> None:
         self._attached = attached
         self.address = address
