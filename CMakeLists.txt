@@ -65,7 +65,9 @@ add_library(gradquorum_core INTERFACE)
 target_include_directories(gradquorum_core INTERFACE "${CMAKE_CURRENT_SOURCE_DIR}/cpp/include")
 target_link_libraries(gradquorum_core INTERFACE Threads::Threads)
 # The same bits on every machine: no contraction to fused multiply-add, no reordering, no -march=native.
-target_compile_options(gradquorum_core INTERFACE $<$<CONFIG:Release>:-O3> -ffp-contract=off -fno-fast-math -Wall -Wextra)
+# A square root that may set errno is not vectorised.
+target_compile_options(gradquorum_core INTERFACE $<$<CONFIG:Release>:-O3> -ffp-contract=off -fno-fast-math -fno-math-errno
+                       -Wall -Wextra)
 
 # --- C++ tests --------------------------------------------------------------------------------------------------------
 

@@ -66,5 +66,6 @@ NB_MODULE(_native, m) {
   bind_tensors(m);
   bind_sparse(m);
   bind_dense(m);
+  bind_table(m);
   bind_memory(m);
 }

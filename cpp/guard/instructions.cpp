@@ -12,6 +12,7 @@
 #include "check.hpp"
 #include "gradquorum/dense.hpp"
 #include "gradquorum/log.hpp"
+#include "gradquorum/table.hpp"
 
 namespace gq = gradquorum;
 
@@ -144,6 +145,22 @@ std::function<void()> summing(std::shared_ptr<Work> work) {
   };
 }
 
+/// Steps a table of float32 by each gradient, or only looks their rows up.
+std::function<void()> updating(std::shared_ptr<Work> work, gq::Rule rule, bool looks_up = false) {
+  const std::size_t num_rows = Shape{}.space;
+  const auto arrays = std::make_shared<std::vector<float>>(3 * num_rows * work->width, 1.0f);
+  return [=] {
+    float* const rows = arrays->data();
+    const std::size_t size = num_rows * work->width;
+    const gq::Table table{gq::DType::f32, num_rows, work->width, rows, {rows + size, rows + 2 * size}};
+    for (std::size_t i = 0; i < work->ids.size(); ++i) {
+      const std::vector<std::int64_t>& ids = work->ids[i];
+      if (looks_up) CHECK(gq::gather_table(rows, num_rows, 4 * work->width, ids.data(), ids.size(), 1).size() != 0);
+      else gq::update_table({rule, 0.01, 1e-8, 1.0, 0.1, 0.001}, table, ids.data(), work->values[i].data(), ids.size(), 1);
+    }
+  };
+}
+
 /// Runs a case twice: memory and statics are there when it is measured.
 void run(const std::string& name, const std::function<void()>& work) {
   work();
@@ -168,6 +185,12 @@ void run_all(gq::DType type, const std::string& suffix) {
   run("compaction, " + suffix, compacting(full));
   run("distinct rows, " + suffix, estimating(ascending));
   run("dense sum, " + suffix, summing(ascending));
+  if (type != gq::DType::f32) return;
+  run("SGD, " + suffix, updating(ascending, gq::Rule::sgd));
+  run("Adagrad, " + suffix, updating(ascending, gq::Rule::adagrad));
+  run("row-wise Adagrad, " + suffix, updating(ascending, gq::Rule::rowwise_adagrad));
+  run("Adam, " + suffix, updating(ascending, gq::Rule::adam));
+  run("lookup, " + suffix, updating(ascending, gq::Rule::sgd, true));
 }
 
 }  // namespace

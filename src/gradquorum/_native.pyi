@@ -131,6 +131,14 @@ class DenseReducer:
 
     def distinct_bytes(self, blocks: object) -> int: ...
 
+def update_rows(rule: str, lr: float, eps: float, keep: float, rate1: float, rate2: float, table: object, state: tuple, indices: object | None, values: object, num_threads: int) -> None:
+    """
+    Step the rows of the ids, or with None all rows, and their state, in place.
+    """
+
+def gather_rows(table: object, indices: object, num_threads: int) -> object:
+    """Return a copy of the rows of the ids."""
+
 def trim_memory(from_bytes: int = 0) -> int:
     """
     Give the memory kept for reuse back to the system, pieces from that size on; return how many bytes that were.

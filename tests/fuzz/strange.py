@@ -19,6 +19,11 @@ def _bare(made):
         return made.__new__(made)
 
 
+def _update_rows(*arguments):
+    _native.update_rows(*arguments)
+    return True
+
+
 def every(fuzz):
     """Each argument of each function replaced by each strange object."""
     ids, rows = np.arange(3), np.ones((3, 2), np.float32)
@@ -31,7 +36,8 @@ def every(fuzz):
         (sparse.merge, [[row], (2,), 1]), (dense.merge, [[value], (3, 2), 1]),
         (sparse.compact, [[row]]), (dense.compact, [[value]]),
         (sparse.distinct_bytes, [[row]]), (dense.distinct_bytes, [[value]]),
-        (sparse.merge, [[row, row], (2,), 1]),
+        (sparse.merge, [[row, row], (2,), 1]), (_native.gather_rows, [rows, ids, 1]),
+        (_update_rows, ["adagrad", 0.1, 0.1, 1.0, 0.0, 0.0, rows.copy(), (rows.copy(),), ids, rows, 1]),
     ]  # fmt: skip
     for function, right in calls:
         result, error = fuzz.inside(function, *right)

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <algorithm>
+#include <cmath>
 #include <cstddef>
 #include <cstdint>
 #include <cstring>
@@ -26,6 +27,7 @@
 #include "gradquorum/kernels_ids.hpp"
 #include "gradquorum/kernels_rows.hpp"
 #include "gradquorum/kernels_thin.hpp"
+#include "gradquorum/kernels_update.hpp"
 #undef GRADQUORUM_ISA
 #undef GRADQUORUM_TARGET
 #undef GRADQUORUM_VECTOR
@@ -38,6 +40,7 @@
 #include "gradquorum/kernels_ids.hpp"
 #include "gradquorum/kernels_rows.hpp"
 #include "gradquorum/kernels_thin.hpp"
+#include "gradquorum/kernels_update.hpp"
 #undef GRADQUORUM_ISA
 #undef GRADQUORUM_TARGET
 #undef GRADQUORUM_VECTOR

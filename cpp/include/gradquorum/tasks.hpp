@@ -51,6 +51,49 @@ struct RowsTask {
   bool stream = false;                         ///< Write around the caches; rows must be multiples of 32 bytes.
 };
 
+/// The rules of the row optimizers; `row_updates.py` has their formulas.
+enum class Rule : std::uint8_t { sgd, adagrad, rowwise_adagrad, adam };
+
+/// Number of arrays in a rule's state.
+constexpr std::size_t num_states(Rule rule) { return rule == Rule::sgd ? 0 : rule == Rule::adam ? 2 : 1; }
+
+/// Elements per row of a rule's state of that number; 0 if it has no such state.
+constexpr std::size_t state_width(Rule rule, std::size_t number, std::size_t width) {
+  if (number >= num_states(rule)) return 0;
+  return rule == Rule::rowwise_adagrad ? 1 : width;
+}
+
+/// One step of a rule.
+struct Update {
+  Rule rule = Rule::sgd;  ///< The formula.
+  double lr = 0.0;        ///< Learning rate, with any correction for the step.
+  double eps = 0.0;       ///< Added to the root that divides.
+  double keep = 1.0;      ///< Share of a row that weight decay leaves.
+  double rate1 = 0.0;     ///< Adam: 1 - beta1.
+  double rate2 = 0.0;     ///< Adam: 1 - beta2.
+};
+
+/// Parameters and their optimizer's state. No two of the arrays overlap.
+struct Table {
+  DType type = DType::f32;   ///< f32 or f64, of all arrays.
+  std::size_t num_rows = 0;  ///< Of each array.
+  std::size_t width = 0;     ///< Elements per row.
+  void* rows = nullptr;      ///< [num_rows, width].
+  void* state[2] = {};       ///< [num_rows, state_width()], as many as the rule has.
+};
+
+/// A stretch of the rows of a gradient, to be applied to a table.
+struct UpdateTask {
+  Table table;                        ///< What is changed.
+  const std::int64_t* ids = nullptr;  ///< Distinct rows of the table; null: row i is for row i.
+  const void* values = nullptr;       ///< One row for each id.
+  std::size_t begin = 0;              ///< First row of the stretch.
+  std::size_t end = 0;                ///< Behind its last.
+};
+
+/// How many rows of a table are asked for ahead of their use: about as many cache lines as a core has on their way.
+constexpr std::size_t rows_ahead(std::size_t row_bytes) { return 2 + 2048 / (row_bytes + 64); }
+
 /// Ids of one range of ids, in a bitmap.
 struct Bitmap {
   std::uint64_t* words = nullptr;  ///< One bit for each id from `low` on.

@@ -25,6 +25,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.engine.records import ReducerSpec
+from gradquorum.core.engine.row_updates import RowUpdate
 
 if TYPE_CHECKING:
     from gradquorum.core.engine.partition import PackedRows
@@ -244,6 +245,39 @@ class AbstractEngine(ABC):
         Raises:
             MemoryError: there is no room.
         """
+
+    @abstractmethod
+    def update_rows(
+        self,
+        update: RowUpdate,
+        table: NDArray[Any],
+        state: tuple[NDArray[Any], ...],
+        indices: NDArray[np.int64] | None,
+        values: NDArray[Any],
+        num_threads: int | None = None,
+    ) -> None:
+        """Step the rows of a table that a gradient touches, and their optimizer state, in place.
+
+        All arrays are contiguous, have the table's dtype, and do not overlap.
+
+        Args:
+            update: the rule and its numbers.
+            table: float32 or float64 `[rows, width]`.
+            state: the rule's arrays, `[rows, width]`; `[rows, 1]` for a row-wise rule.
+            indices: int64 `[n]` in any order; repeats are summed first. None for all rows.
+            values: `[n, width]`.
+            num_threads: None for all cores. The bits do not depend on it.
+
+        Raises:
+            IndexError: an id is outside the table. Nothing has changed.
+            MemoryError: there is no room.
+        """
+
+    @abstractmethod
+    def gather_rows(
+        self, table: NDArray[Any], indices: NDArray[np.int64], num_threads: int | None = None
+    ) -> NDArray[Any]:
+        """Return a copy of a table's rows, `[n, width]`. Arguments and errors are those of `update_rows`."""
 
     def trim_memory(self, from_bytes: int = 0) -> int:
         """Give the memory kept for reuse back to the system, in pieces from that size on; return how many bytes."""

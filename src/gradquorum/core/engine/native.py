@@ -5,7 +5,7 @@ from __future__ import annotations
 import atexit
 import os
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 from numpy import ndarray
@@ -31,6 +31,7 @@ from gradquorum.core.engine.interface import (
 )
 from gradquorum.core.engine.partition import PackedRows
 from gradquorum.core.engine.records import DenseParts, ReducerSpec, SparseParts, as_plain
+from gradquorum.core.engine.row_updates import RowUpdate
 
 atexit.register(end_calls)
 
@@ -209,6 +210,22 @@ class NativeEngine(AbstractEngine):
     ) -> list[PackedRows]:
         firsts = None if bounds is None else np.array(bounds, _INT64)
         return [PackedRows(*part) for part in split(indices, as_plain(values), num_parts, firsts)]
+
+    def update_rows(
+        self,
+        update: RowUpdate,
+        table: NDArray[Any],
+        state: tuple[NDArray[Any], ...],
+        indices: NDArray[np.int64] | None,
+        values: NDArray[Any],
+        num_threads: int | None = None,
+    ) -> None:
+        _native.update_rows(*update, table, state, indices, values, _num_threads(num_threads))
+
+    def gather_rows(
+        self, table: NDArray[Any], indices: NDArray[np.int64], num_threads: int | None = None
+    ) -> NDArray[Any]:
+        return cast("NDArray[Any]", _native.gather_rows(table, indices, _num_threads(num_threads)))
 
     def trim_memory(self, from_bytes: int = 0) -> int:
         return trim_memory(from_bytes)

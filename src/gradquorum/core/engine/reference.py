@@ -17,6 +17,7 @@ from gradquorum.core.dtypes import convert, keeps_every_number, real_dtype
 from gradquorum.core.engine.interface import AbstractDenseReducer, AbstractEngine, AbstractSparseReducer, Block
 from gradquorum.core.engine.partition import split
 from gradquorum.core.engine.records import DenseParts, ReducerSpec, SparseParts
+from gradquorum.core.engine.row_updates import RowUpdate, step_rows
 
 
 class _SparseBlock(NamedTuple):
@@ -220,6 +221,33 @@ class ReferenceEngine(AbstractEngine):
 
     def dense_reducer(self, spec: ReducerSpec) -> AbstractDenseReducer:
         return _DenseReducer(spec)
+
+    @keeps_every_number
+    def update_rows(
+        self,
+        update: RowUpdate,
+        table: NDArray[Any],
+        state: tuple[NDArray[Any], ...],
+        indices: NDArray[np.int64] | None,
+        values: NDArray[Any],
+        num_threads: int | None = None,
+    ) -> None:
+        if indices is not None:
+            _check_in_table(indices, table)
+            indices, values = _coalesce(indices, values, table.dtype)
+        if values.size:
+            step_rows(update, table, state, slice(None) if indices is None else indices, values)
+
+    def gather_rows(
+        self, table: NDArray[Any], indices: NDArray[np.int64], num_threads: int | None = None
+    ) -> NDArray[Any]:
+        _check_in_table(indices, table)
+        return table[indices]
+
+
+def _check_in_table(indices: NDArray[np.int64], table: NDArray[Any]) -> None:
+    if len(indices) and not 0 <= indices.min() <= indices.max() < len(table):
+        raise IndexError("an id is outside the table")
 
 
 def _width(blocks: Sequence[_SparseBlock]) -> int:

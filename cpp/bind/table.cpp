@@ -1,0 +1,98 @@
+#include <nanobind/stl/string_view.h>
+
+#include <optional>
+
+#include "common.hpp"
+#include "gradquorum/table.hpp"
+
+namespace {
+
+gq::Rule rule_of(std::string_view name) {
+  if (name == "sgd") return gq::Rule::sgd;
+  if (name == "adagrad") return gq::Rule::adagrad;
+  if (name == "rowwise_adagrad") return gq::Rule::rowwise_adagrad;
+  if (name == "adam") return gq::Rule::adam;
+  throw nb::value_error("rule: no such rule");
+}
+
+/// A table [rows, width] of float32 or float64, held for the call.
+struct TableIn {
+  explicit TableIn(nb::handle table) : type(type_of(table)), array(array_arg("table", table, type)) {
+    if (array.ndim() != 2) throw nb::value_error("table: expected a matrix");
+  }
+
+  const gq::DType type;  ///< Of its elements.
+  const ArrayIn array;   ///< Its memory.
+
+ private:
+  static gq::DType type_of(nb::handle table) {
+    ArrayIn array;
+    return array.hold(table) && array.is_of(gq::DType::f64, false) ? gq::DType::f64 : gq::DType::f32;
+  }
+};
+
+/// True if an array is [num_rows, width].
+bool has_shape(const ArrayIn& array, std::size_t num_rows, std::size_t width) {
+  return array.ndim() == 2 && array.dim(0) == num_rows && array.dim(1) == width;
+}
+
+/// The memory of an array that is written in place, held for the call.
+class ArrayInOut {
+ public:
+  ArrayInOut(const char* what, nb::handle array, gq::DType type, std::size_t num_rows, std::size_t width)
+      : read_(array_arg(what, array, type)), written_(array) {
+    if (!has_shape(read_, num_rows, width) || written_.data() != read_.data() || written_.size() != read_.num_bytes())
+      throw nb::value_error("state: expected one row for each of the table");
+  }
+  void* data() const { return written_.data(); }  ///< First element.
+
+ private:
+  const ArrayIn read_;           ///< Says its type and shape.
+  const WritableBytes written_;  ///< Says that it may be written.
+};
+
+void update_rows(std::string_view rule, double lr, double eps, double keep, double rate1, double rate2, nb::handle rows,
+                 nb::tuple state, nb::handle indices, nb::handle gradient, std::size_t num_threads) {
+  const gq::Update update{rule_of(rule), lr, eps, keep, rate1, rate2};
+  const TableIn in(rows);
+  gq::Table table{in.type, in.array.dim(0), in.array.dim(1), nullptr, {nullptr, nullptr}};
+  const ArrayInOut written("table", rows, table.type, table.num_rows, table.width);
+  table.rows = written.data();
+  if (state.size() != gq::num_states(update.rule)) throw nb::value_error("state: not as many arrays as the rule has");
+  std::optional<ArrayInOut> states[2];
+  for (std::size_t i = 0; i < state.size(); ++i) {
+    states[i].emplace("state", state[i], table.type, table.num_rows, gq::state_width(update.rule, i, table.width));
+    table.state[i] = states[i]->data();
+  }
+  const ArrayIn ids = indices.is_none() ? ArrayIn() : ids_arg(indices);
+  const std::size_t num_rows = indices.is_none() ? table.num_rows : ids.dim(0);
+  const ArrayIn values = array_arg("values", gradient, table.type);
+  if (!has_shape(values, num_rows, table.width)) throw nb::value_error("values: expected one row for each id");
+  const UnlockedFor unlocked(values.num_bytes() + ids.num_bytes());
+  gq::update_table(update, table, static_cast<const std::int64_t*>(ids.data()), values.data(), num_rows, num_threads);
+}
+
+nb::object gather_rows(nb::handle rows, nb::handle indices, std::size_t num_threads) {
+  const TableIn table(rows);
+  const ArrayIn ids = ids_arg(indices);
+  Dims shape(ids.dim(0));
+  shape.push_back(table.array.dim(1));
+  const std::size_t row_bytes = gq::checked_mul(shape[1], gq::item_bytes(table.type));
+  gq::Buffer out;
+  {
+    const UnlockedFor unlocked(gq::checked_mul(shape[0], row_bytes));
+    out = gq::gather_table(table.array.data(), table.array.dim(0), row_bytes, static_cast<const std::int64_t*>(ids.data()),
+                           shape[0], num_threads);
+  }
+  return array_on(std::move(out), table.type, false, shape);
+}
+
+}  // namespace
+
+void bind_table(nb::module_& m) {
+  m.def("update_rows", &update_rows, nb::arg("rule"), nb::arg("lr"), nb::arg("eps"), nb::arg("keep"), nb::arg("rate1"),
+        nb::arg("rate2"), nb::arg("table"), nb::arg("state"), nb::arg("indices").none(), nb::arg("values"),
+        nb::arg("num_threads"), "Step the rows of the ids, or with None all rows, and their state, in place.");
+  m.def("gather_rows", &gather_rows, nb::arg("table"), nb::arg("indices"), nb::arg("num_threads"),
+        "Return a copy of the rows of the ids.");
+}

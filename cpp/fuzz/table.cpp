@@ -1,0 +1,23 @@
+/// Optimizer steps and lookups, with any numbers and any ids, against their model.
+#include "decode.hpp"
+#include "table_model.hpp"
+
+extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
+  Bytes bytes(data, size);
+  gq::InstructionSet::allow_wide(bytes.flag());
+  const auto draw = [&bytes] { return static_cast<double>(bytes.take<float>()); };
+  const gq::Update update{static_cast<gq::Rule>(bytes.below(4)), draw(), draw(), draw(), draw(), draw()};
+  const std::size_t num_rows = bytes.below(64);
+  const std::size_t width = fuzz_widths[bytes.below(std::size(fuzz_widths))];
+  const std::size_t num_threads = 1 + bytes.below(3);
+  const bool dense = bytes.flag();
+  const bool doubles = bytes.flag();
+  const std::size_t kind = bytes.below(16);  // Most gradients have only ids of the table.
+  std::vector<std::int64_t> ids(bytes.below(100));
+  for (std::int64_t& id : ids)
+    id = kind < 6 || num_rows == 0 ? decode_id(bytes, kind) : static_cast<std::int64_t>(bytes.below(num_rows));
+  if (doubles) check_table<double>(update, num_rows, width, dense ? nullptr : &ids, num_threads, draw);
+  else check_table<float>(update, num_rows, width, dense ? nullptr : &ids, num_threads, draw);
+  check_pool();
+  return 0;
+}
