@@ -32,6 +32,7 @@ from gradquorum.training import SyncReplicas
 _MODULES = {
     "jax": "jax",
     "metrics": "prometheus_client",
+    "optim": "gradquorum",
     "ray": "ray",
     "tensorflow": "tensorflow",
     "torch": "torch",
@@ -42,6 +43,7 @@ _MODULES = {
 if TYPE_CHECKING:
     from gradquorum import jax as jax
     from gradquorum import metrics as metrics
+    from gradquorum import optim as optim
     from gradquorum import ray as ray
     from gradquorum import tensorflow as tensorflow
     from gradquorum import torch as torch

@@ -288,5 +288,5 @@ def test_readme_examples_print_what_they_say():
 
 def test_dir_lists_what_is_public_and_nothing_else():
     adapters = {name for name in ("jax", "ray", "tensorflow", "torch") if importlib.util.find_spec(name)}
-    assert set(dir(gq)) == {*gq.__all__, "metrics", "typing", *adapters}
+    assert set(dir(gq)) == {*gq.__all__, "metrics", "optim", "typing", *adapters}
     assert dict(inspect.getmembers(gq)).keys() >= {*dir(gq)}  # as `help` does: none asks for what is not installed

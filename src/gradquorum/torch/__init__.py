@@ -6,6 +6,9 @@ The accumulators themselves accept tensors and sparse COO gradients in place of 
 parameters, and return tensors.
 """
 
+import importlib as _importlib
+import typing as _typing
+
 try:
     import torch as _torch  # noqa: F401
 except ModuleNotFoundError as error:
@@ -24,3 +27,13 @@ from gradquorum.torch.modules import module_specs
 __all__ = ["MicroBatchAccumulator", "apply_grad", "assign_grads", "module_specs", "take_grad"]
 
 _set_public_module(__name__, map(globals().get, __all__))
+
+if _typing.TYPE_CHECKING:
+    from gradquorum.torch import optim as optim
+else:
+
+    def __getattr__(name: str) -> object:
+        """Load `optim` when it is first named: it imports PyTorch's compiler, which takes a second."""
+        if name == "optim":
+            return _importlib.import_module("gradquorum.torch.optim")
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

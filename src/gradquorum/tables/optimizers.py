@@ -1,0 +1,176 @@
+"""Row optimizers: immutable settings. The owner of a table keeps its state."""
+
+import math
+import numbers
+from collections.abc import Callable
+from typing import Any, ClassVar
+
+from msgspec import Struct
+
+from gradquorum.core.engine.row_updates import RowUpdate
+from gradquorum.core.errors import InvalidArgumentError
+
+LearningRate = float | Callable[[int], float]
+"""A number, or a function of the round's step, which counts from 0."""
+
+
+class RowOptimizer(Struct, frozen=True):
+    """Base of the row optimizers. They read and write only the rows that a gradient touches.
+
+    Attributes:
+        lr: the learning rate: a number, or a function of the round's step, which counts from 0. Only the process that
+            updates calls it.
+    """
+
+    lr: LearningRate = 1e-3
+
+    state_names: ClassVar[tuple[str, ...]] = ()
+    """The arrays of its state, by PyTorch's names."""
+    is_rowwise: ClassVar[bool] = False
+    """Whether its state has one number for each row, not one for each parameter."""
+
+    def __post_init__(self) -> None:
+        for name in self.__struct_fields__:
+            value = getattr(self, name)
+            if name == "betas":
+                _check_betas(value)
+            elif not (name == "lr" and callable(value)):
+                _check_number(f"{type(self).__name__}: {name}", value)
+
+    @property
+    def initial_state(self) -> float:
+        """The number with which its state begins."""
+        return 0.0
+
+    def learning_rate(self, step: int) -> float:
+        """Return the learning rate for the round of a step.
+
+        Raises:
+            InvalidArgumentError: `lr` is a function, and did not return a finite number of 0 or more.
+        """
+        return _check_number(f"lr({step})", self.lr(step)) if callable(self.lr) else float(self.lr)
+
+    def row_update(self, lr: float, count: int, *, dense: bool = False) -> RowUpdate:
+        """Return the step that an engine is to make; `count` numbers the updates of the table, from 1."""
+        raise NotImplementedError
+
+
+class SGD(RowOptimizer, frozen=True):
+    """Stochastic gradient descent: ``w -= lr * g``.
+
+    There is no momentum: PyTorch's also moves the rows that a gradient does not touch.
+
+    Attributes:
+        lr: a number, or a function of the round's step.
+        weight_decay: each touched row is first multiplied by ``1 - lr * weight_decay``.
+
+    Source:
+        `torch.optim.SGD`.
+    """
+
+    weight_decay: float = 0
+
+    def row_update(self, lr: float, count: int, *, dense: bool = False) -> RowUpdate:
+        return RowUpdate("sgd", lr, keep=1 - lr * self.weight_decay)
+
+
+class Adagrad(RowOptimizer, frozen=True):
+    """Adagrad: ``s += g ** 2``, then ``w -= lr * g / (sqrt(s) + eps)``. Its state is as large as the table.
+
+    Attributes:
+        lr: a number, or a function of the round's step.
+        eps: keeps the denominator from 0.
+        initial_accumulator_value: the first value of `s`.
+        weight_decay: each touched row is first multiplied by ``1 - lr * weight_decay``.
+
+    Source:
+        `torch.optim.Adagrad`; Duchi et al., "Adaptive Subgradient Methods", 2011.
+    """
+
+    lr: LearningRate = 1e-2
+    eps: float = 1e-10
+    initial_accumulator_value: float = 0
+    weight_decay: float = 0
+
+    state_names = ("sum",)
+
+    @property
+    def initial_state(self) -> float:
+        return float(self.initial_accumulator_value)
+
+    def row_update(self, lr: float, count: int, *, dense: bool = False) -> RowUpdate:
+        return RowUpdate("adagrad", lr, self.eps, 1 - lr * self.weight_decay)
+
+
+class RowWiseAdagrad(RowOptimizer, frozen=True):
+    """Adagrad with one number of state for each row: ``s += mean(g ** 2)``, then ``w -= lr * g / (sqrt(s) + eps)``.
+
+    Attributes:
+        lr: a number, or a function of the round's step.
+        eps: keeps the denominator from 0.
+        weight_decay: each touched row is first multiplied by ``1 - lr * weight_decay``.
+
+    Source:
+        FBGEMM's ``EXACT_ROWWISE_ADAGRAD``.
+    """
+
+    lr: LearningRate = 1e-2
+    eps: float = 1e-8
+    weight_decay: float = 0
+
+    state_names = ("sum",)
+    is_rowwise = True
+
+    def row_update(self, lr: float, count: int, *, dense: bool = False) -> RowUpdate:
+        return RowUpdate("rowwise_adagrad", lr, self.eps, 1 - lr * self.weight_decay)
+
+
+class SparseAdam(RowOptimizer, frozen=True):
+    """Lazy Adam: only the moments of touched rows decay. Its state is twice as large as the table.
+
+    ``m += (1 - beta1) * (g - m)`` and ``v += (1 - beta2) * (g ** 2 - v)``, then
+    ``w -= lr * sqrt(1 - beta2 ** t) / (1 - beta1 ** t) * m / (sqrt(v) + eps)``, where t counts the table's updates.
+    A dense gradient follows `torch.optim.Adam`, which adds `eps` after it has corrected the root.
+
+    Attributes:
+        lr: a number, or a function of the round's step.
+        betas: the decay of the first and of the second moment, each from 0 to below 1.
+        eps: keeps the denominator from 0.
+        weight_decay: each touched row is first multiplied by ``1 - lr * weight_decay``.
+
+    Source:
+        `torch.optim.SparseAdam`; Kingma and Ba, "Adam: A Method for Stochastic Optimization", 2015.
+    """
+
+    betas: tuple[float, float] = (0.9, 0.999)
+    eps: float = 1e-8
+    weight_decay: float = 0
+
+    state_names = ("exp_avg", "exp_avg_sq")
+
+    def row_update(self, lr: float, count: int, *, dense: bool = False) -> RowUpdate:
+        return adam_update(lr, self.betas, self.eps, self.weight_decay, count, dense=dense)
+
+
+def adam_update(
+    lr: float, betas: tuple[float, float], eps: float, weight_decay: float, count: int, *, dense: bool
+) -> RowUpdate:
+    """Return Adam's step of that number, with both bias corrections folded into the learning rate and `eps`."""
+    beta1, beta2 = map(float, betas)
+    root = math.sqrt(1 - beta2**count)
+    step_size = lr * root / (1 - beta1**count)
+    return RowUpdate("adam", step_size, eps * root if dense else eps, 1 - lr * weight_decay, 1 - beta1, 1 - beta2)
+
+
+def _check_number(what: str, value: Any) -> float:
+    """Return a finite number of 0 or more. Schedules of frameworks return it as an array without dims."""
+    number = value.item() if getattr(value, "shape", None) == () else value
+    if isinstance(number, bool) or not isinstance(number, numbers.Real) or not 0 <= float(number) < math.inf:
+        raise InvalidArgumentError(f"{what}: expected a finite number of 0 or more, got {value!r}")
+    return float(number)
+
+
+def _check_betas(betas: Any) -> None:
+    is_pair = isinstance(betas, (tuple, list)) and len(betas) == 2
+    if not is_pair or not all(isinstance(beta, numbers.Real) and 0 <= float(beta) < 1 for beta in betas):
+        raise InvalidArgumentError(f"SparseAdam: betas: expected two numbers from 0 to below 1, got {betas!r}")

@@ -1,0 +1,265 @@
+"""PyTorch's optimizers for sparse gradients, with each step fused into one pass over the touched rows.
+
+Write ``from gradquorum.torch import optim`` in place of ``from torch import optim``. Constructors, parameter groups,
+schedulers, hooks, closures and `GradScaler` work as they do there, and a `state_dict` loads both ways. Results differ
+from PyTorch's by rounding only.
+
+The kernels cover contiguous float32 and float64 parameters on the CPU, with dense gradients or sparse ones, coalesced
+or not. All other parameters, and options such as momentum, are left to PyTorch's own code.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch.optim.adam import adam
+
+from gradquorum.core.engine import engine_name
+from gradquorum.core.engine.row_updates import RowUpdate
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.tables import optimizers
+from gradquorum.torch.fused import FusedStep, is_covered
+
+__all__ = ["SGD", "Adagrad", "RowWiseAdagrad", "SparseAdam"]
+
+_Group = dict[str, Any]
+
+
+class _FusedOptimizer(torch.optim.Optimizer):  # type: ignore[misc] # its package is looked through
+    """Divides a step between the kernels and PyTorch. Subclasses give the rule."""
+
+    _state_names: tuple[str, ...] = ()
+    _uncovered_options: tuple[str, ...] = ()
+    """A group in which one of these is set is left to PyTorch."""
+
+    def _begin_step(self, group: _Group, parameter: Any) -> RowUpdate:
+        """Make a parameter's state if it has none, count the step in it, and return the step for the kernels."""
+        raise NotImplementedError
+
+    def _step_unfused(self, groups: Sequence[_Group]) -> None:
+        """Step these groups by the code of the class of PyTorch that this one replaces."""
+        step = super(_FusedOptimizer, type(self)).step
+        if getattr(step, "hooked", False):  # the hooks run around our own step
+            step = step.__wrapped__
+        view: Any = object.__new__(type(self))
+        vars(view).update(vars(self), param_groups=groups)
+        step(view)
+
+    def step(self, closure: Callable[[], Any] | None = None) -> Any:
+        """Step all parameters that have a gradient, and return what the closure returns.
+
+        Args:
+            closure: computes the loss and its gradients; it is called first.
+
+        Raises:
+            InvalidArgumentError: a sparse gradient has an id outside its parameter. Nothing has changed.
+        """
+        with torch.enable_grad():
+            loss = None if closure is None else closure()
+        self._step()
+        return loss
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator] # the kernels are nothing that it could trace
+    def _step(self) -> None:
+        fused, unfused = [], []
+        for group in self.param_groups:
+            is_plain = engine_name == "native" and not any(group.get(name) for name in self._uncovered_options)
+            rest = []
+            for parameter in group["params"]:
+                if parameter.grad is None:
+                    continue
+                if is_plain and is_covered(parameter, self._state_of(parameter)):
+                    fused.append((group, FusedStep.of(parameter, negate=group.get("maximize", False))))
+                else:
+                    rest.append(parameter)
+            if rest:
+                unfused.append({**group, "params": rest})
+        if unfused:  # first: PyTorch may refuse it
+            self._step_unfused(unfused)
+        for group, step in fused:
+            update = self._begin_step(group, step.parameter)
+            step.run(update, self._state_of(step.parameter))
+
+    def _state_of(self, parameter: Any) -> list[Any]:
+        state = self.state.get(parameter, ())
+        return [state[name] for name in self._state_names if name in state]
+
+
+class SGD(_FusedOptimizer, torch.optim.SGD):  # type: ignore[misc]
+    """`torch.optim.SGD`, fused unless it has momentum or weight decay.
+
+    Example:
+        >>> import torch
+        >>> from gradquorum.torch import optim
+        >>> embedding = torch.nn.Embedding.from_pretrained(torch.ones(3, 1), freeze=False, sparse=True)
+        >>> optimizer = optim.SGD(embedding.parameters(), lr=0.25)
+        >>> embedding(torch.tensor([2, 0, 2])).sum().backward()
+        >>> optimizer.step()
+        >>> embedding.weight.detach().ravel()
+        tensor([0.7500, 1.0000, 0.5000])
+    """
+
+    _uncovered_options = ("momentum", "weight_decay", "differentiable", "fused")
+
+    def _begin_step(self, group: _Group, parameter: Any) -> RowUpdate:
+        return RowUpdate("sgd", float(group["lr"]))
+
+
+class Adagrad(_FusedOptimizer, torch.optim.Adagrad):  # type: ignore[misc]
+    """`torch.optim.Adagrad`, fused unless it has weight decay, which PyTorch refuses for sparse gradients."""
+
+    _state_names = optimizers.Adagrad.state_names
+    _uncovered_options = ("weight_decay", "differentiable", "fused")
+
+    def _begin_step(self, group: _Group, parameter: Any) -> RowUpdate:
+        state = self.state[parameter]
+        if not state:  # its group was added later
+            state.update(
+                step=torch.tensor(0.0), sum=torch.full_like(parameter, self.defaults["initial_accumulator_value"])
+            )
+        state["step"] += 1
+        lr = float(group["lr"]) / (1 + (float(state["step"]) - 1) * group["lr_decay"])
+        return RowUpdate("adagrad", lr, group["eps"])
+
+
+class SparseAdam(_FusedOptimizer, torch.optim.SparseAdam):  # type: ignore[misc]
+    """`torch.optim.SparseAdam`, which also steps by dense gradients, as `torch.optim.Adam` does.
+
+    So one optimizer serves a whole model.
+
+    Args:
+        params: parameters, or groups of them.
+        lr: the learning rate.
+        betas: the decay of the first and of the second moment.
+        eps: keeps the denominator from 0.
+        maximize: ascend instead of descending.
+        weight_decay: each touched row is first multiplied by ``1 - lr * weight_decay``, as in `torch.optim.AdamW`.
+    """
+
+    _state_names = optimizers.SparseAdam.state_names
+
+    def __init__(
+        self,
+        params: Any,
+        lr: float = 1e-3,
+        betas: tuple[float, float] = (0.9, 0.999),
+        eps: float = 1e-8,
+        maximize: bool = False,
+        *,
+        weight_decay: float = 0,
+    ) -> None:
+        optimizers.SparseAdam(weight_decay=weight_decay)  # refuses what is not a number of 0 or more
+        super().__init__(params, lr, betas, eps, maximize)
+        self.defaults["weight_decay"] = weight_decay
+        self._fill_groups()
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state)
+        self._fill_groups()  # a state of PyTorch's own has no weight decay
+
+    def _fill_groups(self) -> None:
+        for group in self.param_groups:
+            group.setdefault("weight_decay", self.defaults["weight_decay"])
+
+    def _made_state(self, parameter: Any) -> dict[str, Any]:
+        state: dict[str, Any] = self.state[parameter]
+        if not state:
+            state.update(step=0, **{name: torch.zeros_like(parameter) for name in self._state_names})
+        return state
+
+    def _begin_step(self, group: _Group, parameter: Any) -> RowUpdate:
+        state = self._made_state(parameter)
+        state["step"] += 1
+        settings = float(group["lr"]), group["betas"], group["eps"], group["weight_decay"]
+        return optimizers.adam_update(*settings, int(state["step"]), dense=not parameter.grad.is_sparse)
+
+    @torch.no_grad()  # type: ignore[untyped-decorator]
+    def _step_unfused(self, groups: Sequence[_Group]) -> None:
+        for group in groups:
+            for parameter in group["params"]:
+                _decay(group, parameter)
+                if parameter.grad.is_sparse:
+                    super()._step_unfused([{**group, "params": [parameter]}])
+                else:
+                    self._step_dense(group, parameter)
+
+    def _step_dense(self, group: _Group, parameter: Any) -> None:
+        state, (beta1, beta2) = self._made_state(parameter), group["betas"]
+        tensors = [[parameter], [parameter.grad], [state["exp_avg"]], [state["exp_avg_sq"]], []]
+        settings = {name: group[name] for name in ("lr", "eps", "maximize")}
+        count = [torch.tensor(float(state["step"]))]
+        adam(*tensors, count, amsgrad=False, beta1=beta1, beta2=beta2, weight_decay=0, **settings)
+        state["step"] += 1
+
+
+class RowWiseAdagrad(_FusedOptimizer):
+    """Adagrad with one number of state for each row: ``s += mean(g ** 2)``, then ``w -= lr * g / (sqrt(s) + eps)``.
+
+    Rows are the first dim of a parameter; in a vector each number is a row.
+
+    Args:
+        params: parameters, or groups of them.
+        lr: the learning rate.
+        eps: keeps the denominator from 0.
+        weight_decay: each touched row is first multiplied by ``1 - lr * weight_decay``.
+        maximize: ascend instead of descending.
+
+    Raises:
+        InvalidArgumentError: a number is negative or not finite.
+
+    Source:
+        FBGEMM's ``EXACT_ROWWISE_ADAGRAD``.
+    """
+
+    _state_names = optimizers.RowWiseAdagrad.state_names
+
+    def __init__(
+        self, params: Any, lr: float = 1e-2, eps: float = 1e-8, weight_decay: float = 0, *, maximize: bool = False
+    ) -> None:
+        optimizers.RowWiseAdagrad(lr, eps, weight_decay)  # refuses what is not a number of 0 or more
+        super().__init__(params, {"lr": lr, "eps": eps, "weight_decay": weight_decay, "maximize": maximize})
+
+    def _begin_step(self, group: _Group, parameter: Any) -> RowUpdate:
+        state = self.state[parameter]
+        if not state:
+            state["sum"] = parameter.new_zeros(parameter.shape[:1])
+        lr = float(group["lr"])
+        return RowUpdate("rowwise_adagrad", lr, group["eps"], 1 - lr * group["weight_decay"])
+
+    @torch.no_grad()  # type: ignore[untyped-decorator]
+    def _step_unfused(self, groups: Sequence[_Group]) -> None:
+        """Step by PyTorch's operations: it has no such optimizer."""
+        for parameter in (parameter for group in groups for parameter in group["params"]):
+            if parameter.is_complex() or (parameter.grad.is_sparse and parameter.grad.sparse_dim() != 1):
+                raise InvalidArgumentError(
+                    f"step: expected a real parameter whose gradient is dense or has whole rows, got {parameter.dtype} "
+                    f"with {parameter.grad.sparse_dim()} sparse dims; step it with Adagrad. Nothing has changed"
+                )
+        for group in groups:
+            for parameter in group["params"]:
+                update = self._begin_step(group, parameter)
+                _decay(group, parameter)
+                rows, grad = _touched(parameter.grad)
+                wide = grad.to(torch.promote_types(grad.dtype, torch.float32))  # small squares vanish in float16
+                squares = wide.square().reshape(*grad.shape[:1], math.prod(grad.shape[1:])).mean(-1)
+                sums = self.state[parameter]["sum"][rows] + squares
+                self.state[parameter]["sum"][rows] = sums.to(parameter.dtype)
+                rates = (update.lr if group["maximize"] else -update.lr) / (sums.sqrt() + update.eps)
+                parameter[rows] += (wide * rates.reshape(*rates.shape, *[1] * (grad.ndim - 1))).to(parameter.dtype)
+
+
+def _touched(grad: Any) -> tuple[Any, Any]:
+    """Return the index of the distinct rows of a gradient, and their values."""
+    if not grad.is_sparse:
+        return ..., grad
+    grad = grad.coalesce()
+    return tuple(grad.indices()), grad.values()
+
+
+def _decay(group: _Group, parameter: Any) -> None:
+    """Apply decoupled weight decay to the rows that a parameter's gradient touches."""
+    if group["weight_decay"]:
+        parameter[_touched(parameter.grad)[0]] *= 1 - float(group["lr"]) * group["weight_decay"]

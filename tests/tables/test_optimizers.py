@@ -1,0 +1,50 @@
+"""The settings of the row optimizers: immutable values that refuse what cannot be."""
+
+import pickle
+
+import numpy as np
+import pytest
+
+import gradquorum as gq
+from gradquorum.optim import SGD, Adagrad, RowWiseAdagrad, SparseAdam
+
+
+def test_defaults():
+    assert SGD() == SGD(1e-3, weight_decay=0)
+    assert Adagrad() == Adagrad(1e-2, 1e-10, 0, weight_decay=0)
+    assert RowWiseAdagrad() == RowWiseAdagrad(1e-2, 1e-8, weight_decay=0)
+    assert SparseAdam() == SparseAdam(1e-3, (0.9, 0.999), 1e-8, weight_decay=0)
+
+
+@pytest.mark.parametrize("kind", [SGD, Adagrad, RowWiseAdagrad, SparseAdam])
+def test_settings_are_immutable_and_pickle(kind):
+    optimizer = kind(0.5, weight_decay=0.1)
+    assert pickle.loads(pickle.dumps(optimizer)) == optimizer
+    with pytest.raises(AttributeError):
+        optimizer.lr = 1.0
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "value"),
+    [
+        (SGD, "lr", -1),
+        (SGD, "lr", "0.1"),
+        (SGD, "lr", True),
+        (SGD, "weight_decay", print),
+        (Adagrad, "initial_accumulator_value", -0.1),
+        (RowWiseAdagrad, "eps", float("nan")),
+        (SparseAdam, "lr", float("inf")),
+        (SparseAdam, "betas", (0.9, 1.0)),
+        (SparseAdam, "betas", 0.9),
+    ],
+)
+def test_invalid_setting_is_refused_by_name(kind, name, value):
+    with pytest.raises(gq.InvalidArgumentError, match=f"{kind.__name__}: {name}: expected"):
+        kind(**{name: value})
+
+
+def test_schedule_is_asked_with_the_step_and_its_answer_is_checked():
+    optimizer = SGD(lambda step: np.array(1 - step / 4))
+    assert optimizer.learning_rate(1) == 0.75
+    with pytest.raises(gq.InvalidArgumentError, match=r"lr\(5\): expected a finite number of 0 or more"):
+        optimizer.learning_rate(5)
