@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import functools
+import os
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from gradquorum.core.engine import TENSOR_MEMORY
+from gradquorum.core.engine.partition import aligned
 from gradquorum.core.errors import no_memory
 from gradquorum.core.host.reducers import fast_path, make_mergers
+from gradquorum.core.inputs.arrays import MAX_INT64
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.inputs.validation import CheckedDense, CheckedGradient, CheckedSparse, plain_sparse
 from gradquorum.core.rounds.records import ApplyOptions
@@ -31,7 +35,9 @@ class Sender:
     def __init__(self, client: Client, handle: int, spec: RoundSpec) -> None:
         self._client = client
         self._handle = handle
-        self._mergers = make_mergers(spec)
+        # The workers share this machine's cores: a thread too many takes one from another worker.
+        share = len(os.sched_getaffinity(0)) // (spec.options.expected_workers or 1)
+        self._mergers = make_mergers(spec, num_threads=max(share, 1))
         self._members = tuple(spec.members.values())
         only = self._members[0]
         self._only = only if len(self._members) == 1 and isinstance(only, SparseSpec) else None
@@ -49,10 +55,20 @@ class Sender:
         """
         copied = not is_lent(self._members, gradient_parts(gradients)[0])
         try:
-            gradients = [_coalesced(*one, copied) for one in zip(self._mergers, gradients, strict=True)]
+            pieces = [_piece(*one, copied) for one in zip(self._mergers, gradients, strict=True)]
         except MemoryError as error:
             raise no_memory(error) from error
-        return self._send_arrays(gradients, options)
+        starts, end = [], 0
+        for piece in pieces:
+            starts.append(aligned(end))
+            end = starts[-1] + piece.num_bytes
+
+        def write_all(memory: Any) -> None:
+            with memoryview(memory) as view:
+                for piece, start in zip(pieces, starts, strict=True):
+                    piece.write_to(view[start:])
+
+        return self._send(tuple([piece.part for piece in pieces]), end, write_all, options)
 
     def apply_plain(self, indices: Any, values: Any, options: ApplyOptions) -> ApplyReceipt | None:
         """Fast path of `apply`. Returns None, without side effects, if the input needs full validation."""
@@ -161,20 +177,37 @@ class Sender:
         return connection.add_block(reply)
 
 
-def _coalesced(merger: Any, gradient: CheckedSparse | CheckedDense, copied: bool) -> CheckedSparse | CheckedDense:
-    """Coalesce a sparse gradient, so that the server can lend it to the round without a copy.
+class _Piece(NamedTuple):
+    """One member of a gradient, ready to be written."""
+
+    part: m.Part
+    num_bytes: int
+    write_to: Callable[[Any], None]
+
+
+def _piece(merger: Any, gradient: CheckedSparse | CheckedDense, copied: bool) -> _Piece:
+    """Coalesce a sparse member, so that the server can lend it to the round without a copy.
 
     Args:
         merger: None for a gradient that must stay as it is.
         gradient: sparse or dense.
         copied: whether the server will copy it. The copy sorts, so only repeats are worth the work here.
     """
-    if merger is None or not isinstance(gradient, CheckedSparse):
-        return gradient
-    if copied and (is_coalesced(gradient.indices) or is_coalesced(np.sort(gradient.indices))):
-        return gradient
-    indices, values = coalesce(merger, gradient)
-    return gradient if indices is gradient.indices else gradient._replace(indices=indices, values=values)
+    if (
+        merger is not None
+        and isinstance(gradient, CheckedSparse)
+        and gradient.late_error is None
+        and not (copied and (is_coalesced(gradient.indices) or is_coalesced(np.sort(gradient.indices))))
+    ):
+        block = merger.plain_block(*gradient[:2], gradient.row_shape, MAX_INT64, 1.0, True, False)
+        if block is not None:
+            return _Piece(
+                m.Part(len(block), gradient.row_shape), block.packed_bytes, functools.partial(merger.pack, block)
+            )
+        indices, values = coalesce(merger, gradient)
+        gradient = gradient._replace(indices=indices, values=values)
+    (part,), arrays, num_bytes = gradient_parts((gradient,))
+    return _Piece(part, num_bytes, lambda memory: write(memory, arrays))
 
 
 def _rounded(num_bytes: int) -> int:

@@ -45,19 +45,19 @@ def arrays_of(
             raise ValueError("a part is not of the kind of its member")
         if shape is None or part.late_error is not None:
             continue
-        row_shapes: tuple[tuple[tuple[int, ...], Any], ...]
+        layouts: tuple[tuple[tuple[int, ...], Any], ...]
         if rows is None:
-            row_shapes = ((shape, spec.dtype),)
+            layouts = ((shape, spec.dtype),)
         elif counts:
-            row_shapes = (((rows,), _INT64), ((rows, *shape), spec.dtype), ((rows,), _INT64))
+            layouts = (((rows,), _INT64), ((rows, *shape), spec.dtype), ((rows,), _INT64))
         else:
-            row_shapes = (((rows,), _INT64), ((rows, *shape), spec.dtype))
-        for form, dtype in row_shapes:
+            layouts = (((rows,), _INT64), ((rows, *shape), spec.dtype))
+        for array_shape, dtype in layouts:
             start = aligned(end)
-            end = start + math.prod(form) * dtype.itemsize  # Python's integers do not overflow
+            end = start + math.prod(array_shape) * dtype.itemsize  # Python's integers do not overflow
             if end > room:
                 raise ValueError("the arrays do not fit into their memory")
-            arrays.append(np.ndarray(form, dtype, memory, start))
+            arrays.append(np.ndarray(array_shape, dtype, memory, start))
     return arrays
 
 
