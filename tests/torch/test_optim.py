@@ -198,6 +198,29 @@ def test_id_outside_one_table_changes_no_table_and_no_state(name, outside):
     torch.testing.assert_close(optimizer.state_dict()["state"], before["state"], rtol=0, atol=0)
 
 
+@pytest.mark.parametrize("name", NAMES[1:])
+def test_loaded_state_of_a_smaller_table_changes_no_table(name):
+    old = getattr(optim, name)([table_with_gradient(), table_with_gradient()])
+    old.step()
+    same, grown = (
+        table_with_gradient(),
+        torch.nn.Parameter(torch.zeros(8, 20, dtype=old.param_groups[0]["params"][0].dtype)),
+    )
+    grown.grad = torch.ones_like(grown)
+    optimizer = getattr(optim, name)([same, grown])
+    optimizer.load_state_dict(old.state_dict())
+    with pytest.raises(gq.InvalidArgumentError, match=r"expected a state of shape \[8.*got \[6"):
+        optimizer.step()
+    assert torch.equal(same, table_with_gradient())
+    assert not grown.any()
+
+
+def test_names_that_are_not_replaced_are_pytorchs():
+    assert (optim.AdamW, optim.lr_scheduler) == (torch.optim.AdamW, torch.optim.lr_scheduler)
+    assert not hasattr(optim, "Adamm")
+    assert not hasattr(optim, "__path__")
+
+
 def test_pytorchs_refusals_stay_and_come_before_any_fused_step():
     plain, decayed = table_with_gradient(), table_with_gradient()
     optimizer = optim.Adagrad([{"params": [plain]}, {"params": [decayed], "weight_decay": 0.1}])

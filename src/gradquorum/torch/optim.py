@@ -2,7 +2,7 @@
 
 Write ``from gradquorum.torch import optim`` in place of ``from torch import optim``. Constructors, parameter groups,
 schedulers, hooks, closures and `GradScaler` work as they do there, and a `state_dict` loads both ways. Results differ
-from PyTorch's by rounding only.
+from PyTorch's by rounding only. All other names, such as `Adam` and `lr_scheduler`, are those of `torch.optim`.
 
 The kernels cover contiguous float32 and float64 parameters on the CPU, with dense gradients or sparse ones, coalesced
 or not. All other parameters, and options such as momentum, are left to PyTorch's own code.
@@ -26,6 +26,13 @@ from gradquorum.torch.fused import FusedStep, is_covered
 __all__ = ["SGD", "Adagrad", "RowWiseAdagrad", "SparseAdam"]
 
 _Group = dict[str, Any]
+
+
+def __getattr__(name: str) -> Any:
+    """Return PyTorch's own for what this module does not replace, so that a program changes only its import."""
+    if name.startswith("_") or not hasattr(torch.optim, name):
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(torch.optim, name)
 
 
 class _FusedOptimizer(torch.optim.Optimizer):  # type: ignore[misc] # its package is looked through
@@ -55,7 +62,8 @@ class _FusedOptimizer(torch.optim.Optimizer):  # type: ignore[misc] # its packag
             closure: computes the loss and its gradients; it is called first.
 
         Raises:
-            InvalidArgumentError: a sparse gradient has an id outside its parameter. Nothing has changed.
+            InvalidArgumentError: a sparse gradient has an id outside its parameter, or a loaded state does not fit its
+                parameter. Nothing has changed.
         """
         with torch.enable_grad():
             loss = None if closure is None else closure()
@@ -71,6 +79,7 @@ class _FusedOptimizer(torch.optim.Optimizer):  # type: ignore[misc] # its packag
             for parameter in group["params"]:
                 if parameter.grad is None:
                     continue
+                self._check_state(parameter)
                 if is_plain and is_covered(parameter, self._state_of(parameter)):
                     fused.append((group, FusedStep.of(parameter, negate=group.get("maximize", False))))
                 else:
@@ -82,6 +91,20 @@ class _FusedOptimizer(torch.optim.Optimizer):  # type: ignore[misc] # its packag
         for group, step in fused:
             update = self._begin_step(group, step.parameter)
             step.run(update, self._state_of(step.parameter))
+
+    def _check_state(self, parameter: Any) -> None:
+        """Refuse a state of another shape, which `load_state_dict` lets in."""
+        expected = self._state_shape(parameter)
+        for tensor in self._state_of(parameter):
+            if tensor.shape != expected:
+                raise InvalidArgumentError(
+                    f"step: expected a state of shape {list(expected)} for a parameter of shape "
+                    f"{list(parameter.shape)}, got {list(tensor.shape)}; resize the state with the parameter, or make "
+                    "a new optimizer. Nothing has changed"
+                )
+
+    def _state_shape(self, parameter: Any) -> Any:
+        return parameter.shape
 
     def _state_of(self, parameter: Any) -> list[Any]:
         state = self.state.get(parameter, ())
@@ -222,10 +245,13 @@ class RowWiseAdagrad(_FusedOptimizer):
         optimizers.RowWiseAdagrad(lr, eps, weight_decay)  # refuses what is not a number of 0 or more
         super().__init__(params, {"lr": lr, "eps": eps, "weight_decay": weight_decay, "maximize": maximize})
 
+    def _state_shape(self, parameter: Any) -> Any:
+        return parameter.shape[:1]
+
     def _begin_step(self, group: _Group, parameter: Any) -> RowUpdate:
         state = self.state[parameter]
         if not state:
-            state["sum"] = parameter.new_zeros(parameter.shape[:1])
+            state["sum"] = parameter.new_zeros(self._state_shape(parameter))
         lr = float(group["lr"])
         return RowUpdate("rowwise_adagrad", lr, group["eps"], 1 - lr * group["weight_decay"])
 
