@@ -28,7 +28,9 @@ def ratings(seed, number):
 
 
 def errors(params, users, items, rated):
-    return (params["users"][users] * params["items"][items]).sum(axis=1) + params["bias"] - rated
+    """Return the rows that a batch needs, and how wrong their estimates are."""
+    rows = params.lookup({"users": users, "items": items, "bias": None})
+    return rows, (rows["users"] * rows["items"]).sum(axis=1) + rows["bias"] - rated
 
 
 def work(sync, rank, params, stop):
@@ -37,11 +39,11 @@ def work(sync, rank, params, stop):
             if stop.is_set():
                 return
             users, items, rated = ratings([rank, step], BATCH)
-            wrong = errors(params, users, items, rated)
+            rows, wrong = errors(params, users, items, rated)
             worker.apply(
                 {
-                    "users": (users, wrong[:, None] * params["items"][items]),  # ids as they come, with repeats
-                    "items": (items, wrong[:, None] * params["users"][users]),
+                    "users": (users, wrong[:, None] * rows["items"]),  # ids as they come, with repeats
+                    "items": (items, wrong[:, None] * rows["users"]),
                     "bias": wrong.mean(keepdims=True),
                 }
             )
@@ -49,32 +51,24 @@ def work(sync, rank, params, stop):
 
 def main(processes):
     server = gq.Server() if processes else None
-    zeros = gq.shared_table if processes else np.zeros
-    make_group = server.group if processes else gq.AccumulatorGroup
     kind = multiprocessing.get_context("spawn") if processes else threading
     start = kind.Process if processes else kind.Thread
 
-    rng = np.random.default_rng(1)
-    params = {"users": zeros((USERS, DIM), "float32"), "items": zeros((ITEMS, DIM), "float32")}
-    for table in params.values():
-        table[:] = 0.3 * rng.standard_normal(table.shape)
-    params["bias"] = zeros((1,), "float32")
-    specs = {name: gq.SparseSpec("float32", params[name].shape, "MEAN_BY_COUNT") for name in ("users", "items")}
-    specs["bias"] = gq.DenseSpec("float32", (1,), "MEAN_BY_COUNT")
-    group = make_group(specs, order="worker", expected_workers=WORKERS, max_per_worker=1)
-
-    def update(gradients):
-        gradients = gradients.clip_by_norm(1000.0)  # one factor for all three
-        for name in ("users", "items"):
-            params[name][gradients[name].indices] -= RATE * gradients[name].values
-        params["bias"] -= RATE * gradients["bias"]
+    members = {
+        "users": gq.SparseSpec("float32", (USERS, DIM), "MEAN_BY_COUNT"),
+        "items": gq.SparseSpec("float32", (ITEMS, DIM), "MEAN_BY_COUNT"),
+        "bias": gq.DenseSpec("float32", (1,), "MEAN_BY_COUNT"),
+    }
+    group = gq.AccumulatorGroup(members, target=server, order="worker", expected_workers=WORKERS, max_per_worker=1)
+    init = dict.fromkeys(["users", "items"], gq.init.Normal(0, 0.3))  # the bias begins at 0
+    params = gq.Parameters(group, gq.optim.SGD(RATE), init=init, max_norm=1000.0)
 
     def report(text):
-        error = np.sqrt(np.square(errors(params, *ratings(99, 4096))).mean())
+        error = np.sqrt(np.square(errors(params, *ratings(99, 4096))[1]).mean())
         print(f"{text}: error {error:.3f}, {group.num_workers} workers", flush=True)
 
     stop = [kind.Event() for _ in range(WORKERS)]
-    with gq.SyncReplicas(group, QUORUM, num_workers=WORKERS, update=update) as sync:
+    with gq.SyncReplicas(group, QUORUM, num_workers=WORKERS, update=params) as sync:
         workers = [start(target=work, args=(sync, rank, params, stop[rank])) for rank in range(WORKERS)]
         for worker in workers:
             worker.start()

@@ -27,24 +27,24 @@ SECONDS = 60  # to wait for the others; a process that is not there by then has 
 
 def host(directory: Path, num_workers: int) -> None:
     """Run rank 0: host the round, keep the parameters, and wait for all but one worker in each step."""
-    table = gq.shared_table((ROWS, DIM), "float32")
     handle = directory / "handle"
     handle.unlink(missing_ok=True)  # left by a run that was killed
     with gq.Server(directory / "server") as server:  # the path is its address, so the others can find it
-        acc = server.accumulator("float32", (ROWS, DIM), "table")
-        (directory / "handle.part").write_bytes(pickle.dumps(table))
+        group = server.group({"table": gq.SparseSpec("float32", (ROWS, DIM))}, "table")
+        params = gq.Parameters(group, gq.optim.SGD(0.5))
+        (directory / "handle.part").write_bytes(pickle.dumps(params))
         (directory / "handle.part").rename(handle)  # so that nobody sees half a file
         try:
-            acc.wait_for_workers(num_workers, timeout=SECONDS)  # one that starts too late would find no server
-            for gradient in acc.rounds(max(num_workers - 1, 1), num_rounds=STEPS, timeout=SECONDS):
-                table[gradient.indices] -= 0.5 * gradient.values
+            group.wait_for_workers(num_workers, timeout=SECONDS)  # one that starts too late would find no server
+            for _ in range(STEPS):
+                params.update(max(num_workers - 1, 1), timeout=SECONDS)  # also publishes the next step
         finally:
             handle.unlink()
-    print(f"{STEPS} steps; mean distance to the optimum: {np.abs(table - 1).mean():.3f}")
+    print(f"{STEPS} steps; mean distance to the optimum: {np.abs(params.export('table') - 1).mean():.3f}")
 
 
-def find(directory: Path, rank: int) -> tuple[np.ndarray, gq.SparseConditionalAccumulator]:
-    """Return rank 0's table and round, once they are there."""
+def find(directory: Path, rank: int) -> tuple[gq.Parameters, gq.AccumulatorGroup]:
+    """Return rank 0's parameters and round, once they are there."""
     until = time.monotonic() + SECONDS
     while True:
         # Unpickling can run any code. This file is safe: only our own user can write to the directory.
@@ -58,15 +58,15 @@ def find(directory: Path, rank: int) -> tuple[np.ndarray, gq.SparseConditionalAc
 
 def work(directory: Path, rank: int) -> None:
     """Run any other rank: offer gradients of half the squared distance to 1, until the server is closed."""
-    table, acc = find(directory, rank)
+    params, group = find(directory, rank)
     rng = np.random.default_rng(rank)
     with contextlib.suppress(gq.CancelledError, gq.ClosedError):  # not UnavailableError: then rank 0 has died
-        worker = acc.worker(rank)
+        worker = group.worker(rank)
         while True:
             worker.begin()
             ids = rng.integers(ROWS, size=64)
-            receipt = worker.apply_grad(ids, table[ids] - 1)
-            acc.wait_published(receipt.step + bool(receipt))
+            receipt = worker.apply({"table": (ids, params.lookup({"table": ids})["table"] - 1)})
+            group.wait_published(receipt.step + bool(receipt))
 
 
 def main() -> None:

@@ -27,9 +27,9 @@ from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.inputs.staleness import Defer, Weighted, Window
 from gradquorum.core.values.gradients import GroupGradient, IndexedSlices, SparseGradient
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
-from gradquorum.training import SyncReplicas
 
 _MODULES = {
+    "init": "gradquorum",
     "jax": "jax",
     "metrics": "prometheus_client",
     "optim": "gradquorum",
@@ -39,8 +39,16 @@ _MODULES = {
     "typing": "gradquorum",
 }
 """Those that are loaded when they are first named, with the package that each needs."""
+_LAZY = {
+    "Parameters": ".api.parameters",
+    "Server": ".api.server",
+    "SyncReplicas": ".training",
+    "shared_table": ".tables",
+}
+"""Public names that are loaded in the same way, with their modules."""
 
 if TYPE_CHECKING:
+    from gradquorum import init as init
     from gradquorum import jax as jax
     from gradquorum import metrics as metrics
     from gradquorum import optim as optim
@@ -48,8 +56,10 @@ if TYPE_CHECKING:
     from gradquorum import tensorflow as tensorflow
     from gradquorum import torch as torch
     from gradquorum import typing as typing
+    from gradquorum.api.parameters import Parameters
     from gradquorum.api.server import Server
     from gradquorum.tables.shared import shared_table
+    from gradquorum.training import SyncReplicas
 
 __all__ = [
     "AccumulatorGroup",
@@ -67,6 +77,7 @@ __all__ = [
     "IndexedSlices",
     "InvalidArgumentError",
     "InvalidDTypeError",
+    "Parameters",
     "ResourceExhaustedError",
     "Server",
     "SparseConditionalAccumulator",
@@ -99,18 +110,12 @@ if not TYPE_CHECKING:  # else every misspelt name would be an Any
 
     def __getattr__(name: str) -> Any:
         """Load what only some programs need when it is first named."""
-        if name == "Server":
-            from gradquorum.api.server import Server
+        import importlib
 
-            _legacy_names.set_public_module(__name__, [Server])
-            return Server
-        if name == "shared_table":
-            from gradquorum.tables.shared import shared_table
-
-            _legacy_names.set_public_module(__name__, [shared_table])
-            return shared_table
-        if name in _MODULES or name in _legacy_names.MOVED or name == "tables":
-            import importlib
-
+        if name in _LAZY:
+            found = globals()[name] = getattr(importlib.import_module(_LAZY[name], __name__), name)
+            _legacy_names.set_public_module(__name__, [found])
+            return found
+        if name in _MODULES or name in _legacy_names.MOVED or name in ("tables", "training"):
             return importlib.import_module(f"{__name__}.{name}")
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -4,6 +4,8 @@ from gradquorum.api.workers import DenseWorker, GroupWorker, SparseWorker
 from gradquorum.core.inputs.staleness import Staleness
 from gradquorum.core.rounds.arrivals import ArrivalReport
 from gradquorum.tables.shared import ConsistentTable, SharedTable
+from gradquorum.tables.view import Rows
+from gradquorum.targets.store import Update
 from gradquorum.training.worker import ReplicaWorker
 
 __all__ = [
@@ -12,7 +14,9 @@ __all__ = [
     "DenseWorker",
     "GroupWorker",
     "ReplicaWorker",
+    "Rows",
     "SharedTable",
     "SparseWorker",
     "Staleness",
+    "Update",
 ]

@@ -41,6 +41,7 @@ NAMES = [
     "Weighted",
     "Defer",
     "SyncReplicas",
+    "Parameters",
     "engine_name",
     "Server",
     "connect",
@@ -57,6 +58,10 @@ MARKS = "worker=None, sequence=None, weight=1.0, copy=True, timeout=None"
 SIGNATURES = {
     "Server": "address=None, *, authkey=None, max_bytes=None, checkpoint=None, checkpoint_every=30.0",
     "Server.close": "self",
+    "Parameters": "group, optimizer, *, init=None, seed=0, max_norm=None, checkpoint=None, checkpoint_every=None",
+    "Parameters.lookup": "self, ids, *, timeout=None",
+    "Parameters.update": "self, num_required, *, timeout=None",
+    "Parameters.assign": "self, name, ids, rows",
     "connect": "address, authkey=None",
     "attach": "shared_name, target=None",
     "SparseConditionalAccumulator": "dtype, shape=None, shared_name=None, name='sparse_conditional_accumulator',"
@@ -176,6 +181,7 @@ def test_public_object_has_a_docstring_of_one_sentence_first(path):
 
 
 SHOWN = {
+    "Parameters": ["assign", "close", "export", "load", "lookup", "save", "step", "update"],
     "Server": ["accumulator", "address", "close", "group"],
     "SyncReplicas": ["close", "closed", "group", "params", "run", "worker"],
 }
@@ -288,5 +294,5 @@ def test_readme_examples_print_what_they_say():
 
 def test_dir_lists_what_is_public_and_nothing_else():
     adapters = {name for name in ("jax", "ray", "tensorflow", "torch") if importlib.util.find_spec(name)}
-    assert set(dir(gq)) == {*gq.__all__, "metrics", "optim", "typing", *adapters}
+    assert set(dir(gq)) == {*gq.__all__, "init", "metrics", "optim", "typing", *adapters}
     assert dict(inspect.getmembers(gq)).keys() >= {*dir(gq)}  # as `help` does: none asks for what is not installed

@@ -29,9 +29,9 @@ def test_training_by_processes_gives_the_bits_that_training_by_threads_gives(exa
         training = Training(examples, SETTINGS, where)
         progress = training.run(num_pairs=20 * 128)
         assert (progress.pairs, progress.stale) == (128 * progress.accepted, 0)
-        trained.append(training.vectors)
-    np.testing.assert_array_equal(trained[0].input, trained[1].input)
-    np.testing.assert_array_equal(trained[0].output, trained[1].output)
+        trained.append(training._params.lookup({"input": None, "output": None}))
+    np.testing.assert_array_equal(trained[0]["input"], trained[1]["input"])
+    np.testing.assert_array_equal(trained[0]["output"], trained[1]["output"])
 
 
 def test_training_when_a_worker_process_dies_ends_and_says_so(examples, server):

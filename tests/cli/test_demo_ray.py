@@ -26,9 +26,9 @@ def test_training_by_tasks_gives_the_bits_that_training_by_threads_gives(ray_clu
         training = Training(examples, SETTINGS, where)
         progress = training.run(num_pairs=10 * 128)
         assert (progress.pairs, progress.stale) == (128 * progress.accepted, 0)
-        trained.append(training.vectors)
-    np.testing.assert_array_equal(trained[0].input, trained[1].input)
-    np.testing.assert_array_equal(trained[0].output, trained[1].output)
+        trained.append(training._params.lookup({"input": None, "output": None}))
+    np.testing.assert_array_equal(trained[0]["input"], trained[1]["input"])
+    np.testing.assert_array_equal(trained[0]["output"], trained[1]["output"])
 
 
 @pytest.mark.parametrize("others", [["--processes", "2"], ["--study"]])

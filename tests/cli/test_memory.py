@@ -13,7 +13,7 @@ import pytest
 import gradquorum as gq
 from gradquorum.cli import bench, main
 from gradquorum.cli.app import gradquorum
-from gradquorum.cli.demo.model import WordVectors
+from gradquorum.cli.demo import model
 from tests.support import TEXT
 
 BENCH = ["bench", "--ids", "8", "--dim", "2", "--seconds", "60"]
@@ -58,7 +58,7 @@ def test_other_errors_keep_their_traceback(monkeypatch):
 
 def test_worker_thread_without_memory_ends_the_demo_in_one_line(tmp_path, monkeypatch, capfd):
     (tmp_path / "text").write_text(TEXT)
-    monkeypatch.setattr(WordVectors, "gradients", raising(MemoryError()))
+    monkeypatch.setattr(model, "gradients", raising(MemoryError()))
     assert_one_line(capfd, main(["demo", "--text", str(tmp_path / "text")]))
 
 

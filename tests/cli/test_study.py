@@ -78,7 +78,7 @@ def test_study_when_a_worker_fails_raises_it_and_leaves_no_thread(examples, monk
     def fail(self, batch):
         raise ZeroDivisionError
 
-    monkeypatch.setattr("gradquorum.cli.demo.study.WordVectors.gradients", fail)
+    monkeypatch.setattr("gradquorum.cli.demo.model.gradients", fail)
     with pytest.raises(ZeroDivisionError):
         run_study(examples, replace(SHORT, seconds=60))
 

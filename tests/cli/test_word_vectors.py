@@ -1,4 +1,4 @@
-"""What the demo computes: vocabulary, pairs, the loss and its gradients, the update; the training by threads."""
+"""What the demo computes: vocabulary, pairs, the loss and its gradients; the training by threads."""
 
 from __future__ import annotations
 
@@ -9,21 +9,23 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
+from gradquorum.cli.demo import model
 from gradquorum.cli.demo.corpus import Corpus, TextError, python_documentation
-from gradquorum.cli.demo.model import Adagrad, Batch, NegativeSampler, WordVectors
-from gradquorum.cli.demo.training import Examples, Settings, Training
+from gradquorum.cli.demo.model import Batch, NegativeSampler, WordVectors
+from gradquorum.cli.demo.training import Examples, Settings, Training, make_group, make_parameters
 from tests.support import TEXT
 
 NUM_WORDS, DIM = 7, 5
 
 
 @pytest.fixture
-def vectors() -> WordVectors:
+def tables():
     rng = np.random.default_rng(3)
-    vectors = WordVectors(NUM_WORDS, DIM, rng)
-    vectors.input = rng.normal(size=(NUM_WORDS, DIM))  # float64, for finite differences
-    vectors.output = rng.normal(size=(NUM_WORDS, DIM))
-    return vectors
+    return {name: rng.normal(size=(NUM_WORDS, DIM)) for name in ("input", "output")}  # float64, for finite differences
+
+
+def rows_of(tables, batch):
+    return {name: tables[name][ids] for name, ids in batch.ids.items()}
 
 
 @pytest.fixture
@@ -33,61 +35,43 @@ def batch() -> Batch:
 
 
 @pytest.mark.parametrize("table", ["input", "output"])
-def test_gradients_when_repeats_are_summed_equal_finite_differences(vectors, batch, table):
-    indices, rows = vectors.gradients(batch)[table]
+def test_gradients_when_repeats_are_summed_equal_finite_differences(tables, batch, table):
+    indices, rows = model.gradients(batch, rows_of(tables, batch))[table]
     summed = np.zeros((NUM_WORDS, DIM))
     np.add.at(summed, indices, rows)
-    values, expected, epsilon = getattr(vectors, table), np.zeros((NUM_WORDS, DIM)), 1e-6
+    values, expected, epsilon = tables[table], np.zeros((NUM_WORDS, DIM)), 1e-6
     for at in np.ndindex(values.shape):
         value = values[at]
         values[at] = value + epsilon
-        above = vectors.loss(batch)
+        above = model.loss(rows_of(tables, batch))
         values[at] = value - epsilon
-        expected[at] = (above - vectors.loss(batch)) / (2 * epsilon)
+        expected[at] = (above - model.loss(rows_of(tables, batch))) / (2 * epsilon)
         values[at] = value
     np.testing.assert_allclose(summed, expected, rtol=1e-5, atol=1e-9)
 
 
-def test_gradients_when_made_are_raw(vectors, batch):
-    gradients = vectors.gradients(batch)
+def test_gradients_when_made_are_raw(tables, batch):
+    gradients = model.gradients(batch, rows_of(tables, batch))
     np.testing.assert_array_equal(gradients["input"][0], [4, 1, 4, 0])
     np.testing.assert_array_equal(gradients["output"][0], [2, 6, 6, 5, 1, 2, 2, 0, 3, 6, 2, 6])
     assert gradients["output"][1].shape == (12, DIM)
 
 
-def test_gradients_when_tables_are_float32_are_float32():
-    vectors = WordVectors(NUM_WORDS, DIM, np.random.default_rng(0))
-    sampler = NegativeSampler(np.arange(NUM_WORDS, 0, -1))
-    gradients = vectors.gradients(sampler.batch(np.array([[0, 1], [2, 3]]), np.random.default_rng(0)))
+def test_gradients_when_tables_are_float32_are_float32(tables):
+    batch = NegativeSampler(np.arange(NUM_WORDS, 0, -1)).batch(np.array([[0, 1], [2, 3]]), np.random.default_rng(0))
+    gradients = model.gradients(batch, {name: rows.astype(np.float32) for name, rows in rows_of(tables, batch).items()})
     assert {rows.dtype for _, rows in gradients.values()} == {np.dtype(np.float32)}
 
 
-def test_gradients_when_scores_are_huge_are_finite(vectors, batch):
-    vectors.input *= 1e4
-    vectors.output *= 1e4
-    assert np.isfinite(vectors.loss(batch))
-    assert all(np.isfinite(rows).all() for _, rows in vectors.gradients(batch).values())
+def test_gradients_when_scores_are_huge_are_finite(tables, batch):
+    tables["input"] *= 1e4
+    tables["output"] *= 1e4
+    assert np.isfinite(model.loss(rows_of(tables, batch)))
+    assert all(np.isfinite(rows).all() for _, rows in model.gradients(batch, rows_of(tables, batch)).values())
 
 
-def test_adagrad_when_updating_changes_only_the_rows_given():
-    table = np.ones((4, 2), np.float32)
-    adagrad = Adagrad(table, learning_rate=0.5)
-    rows = np.array([[3.0, -4.0]], np.float32)
-    adagrad.update(np.array([2]), rows)
-    np.testing.assert_allclose(table[2], [0.5, 1.5])  # the first step is the learning rate, whatever the size
-    adagrad.update(np.array([2]), rows)
-    np.testing.assert_allclose(table[2], [0.5 - 0.5 / np.sqrt(2), 1.5 + 0.5 / np.sqrt(2)], rtol=1e-6)
-    np.testing.assert_array_equal(table[[0, 1, 3]], 1)
-
-
-def test_adagrad_when_a_gradient_is_zero_leaves_the_row():
-    table = np.ones((2, 2), np.float32)
-    Adagrad(table, learning_rate=0.5).update(np.array([0]), np.zeros((1, 2), np.float32))
-    np.testing.assert_array_equal(table, 1)
-
-
-def test_nearest_when_asked_orders_by_cosine_and_leaves_the_word_out(vectors):
-    vectors.input = np.array([[1.0, 0], [-1, 0], [9, 1], [1, 2], [-1, -2], [-9, -1]])
+def test_nearest_when_asked_orders_by_cosine_and_leaves_the_word_out():
+    vectors = WordVectors(np.array([[1.0, 0], [-1, 0], [9, 1], [1, 2], [-1, -2], [-9, -1]]))
     assert vectors.nearest(0, 2) == [2, 3]
     assert len(vectors.nearest(0, 100)) == 5
 
@@ -144,18 +128,14 @@ def test_pairs_when_a_word_is_frequent_leave_most_of_it_out():
 
 
 def test_training_when_on_one_batch_lowers_its_loss():
-    rng = np.random.default_rng(0)
-    vectors = WordVectors(50, 8, rng)
-    adagrad = {"input": Adagrad(vectors.input, 0.1), "output": Adagrad(vectors.output, 0.1)}
+    rng, group = np.random.default_rng(0), make_group(50, 8)
+    params = make_parameters(group, 8, 0.1, seed=0)
     batch = NegativeSampler(np.ones(50, np.int64)).batch(rng.integers(0, 50, (32, 2)), rng)
-    before = vectors.loss(batch)
-    for _ in range(50):
-        for table, (indices, rows) in vectors.gradients(batch).items():
-            unique, inverse = np.unique(indices, return_inverse=True)
-            summed = np.zeros((len(unique), 8), np.float32)
-            np.add.at(summed, inverse, rows)
-            adagrad[table].update(unique, summed)
-    assert vectors.loss(batch) < before / 2
+    before = model.loss(params.lookup(batch.ids))
+    for step in range(50):
+        group.apply(model.gradients(batch, params.lookup(batch.ids)), step, worker=0)
+        params.update(1)
+    assert model.loss(params.lookup(batch.ids)) < before / 2
 
 
 def test_python_documentation_when_read_has_the_words_the_demo_shows():
@@ -188,14 +168,14 @@ def settings(**changes) -> Settings:
 @pytest.mark.parametrize("required", [1, 3])
 def test_training_when_a_worker_fails_raises_its_error(examples, monkeypatch, required):
     calls = iter(range(1000))
-    gradients = WordVectors.gradients
+    gradients = model.gradients
 
-    def fail_at_tenth(self, batch):
+    def fail_at_tenth(batch, rows):
         if next(calls) == 10:
             raise ZeroDivisionError("the tenth")
-        return gradients(self, batch)
+        return gradients(batch, rows)
 
-    monkeypatch.setattr(WordVectors, "gradients", fail_at_tenth)
+    monkeypatch.setattr(model, "gradients", fail_at_tenth)
     with pytest.raises(ZeroDivisionError, match="the tenth"):
         Training(examples, settings(required=required)).run(seconds=60)
 
@@ -247,6 +227,11 @@ class InTurn:
     def __exit__(self, *exception):
         self._group.close()
 
+    def close(self, for_all):
+        self._group.close(for_all)
+        with self._changed:
+            self._changed.notify_all()
+
     def _turn(self) -> int:
         return self._order[self._num_applied % len(self._order)]
 
@@ -256,7 +241,7 @@ class InTurn:
 
         def apply_in_turn(gradients):
             with self._changed:
-                assert self._changed.wait_for(lambda: self._turn() == index, timeout=60)
+                assert self._changed.wait_for(lambda: self._turn() == index or self._group.closed, timeout=60)
                 receipt = apply(gradients)
                 self._num_applied += 1
                 self._changed.notify_all()
@@ -270,7 +255,7 @@ def test_training_when_all_are_required_gives_the_same_bits_for_every_order_of_a
     tables = []
     for order in ([0, 1, 2], [2, 1, 0]):
         training = Training(examples, settings(required=3))
-        training._group = InTurn(training._group, order)
+        training._group = training._own_group = InTurn(training._group, order)
         training.run(num_pairs=20 * 128)
         tables.append(training.vectors.input)
     np.testing.assert_array_equal(*tables)

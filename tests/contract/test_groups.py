@@ -86,8 +86,8 @@ def test_group_member_of_nobody_is_empty_or_zero(group):
     ("gradients", "untouched"),
     [([{}], ["bias", "emb"]), ([{}, {"bias": [0.0, 0.0]}], ["emb"]), ([{"emb": ([1], column(0))}, {}], ["bias"]),
      ([{"emb": ([], np.empty((0, 1), np.float32))}, {"bias": [1.0, 2.0]}], []),
-     ([{"emb": ([1], column(0))}, {"bias": [1.0, 2.0]}], [])],
-    ids=["nobody", "zeros", "zero row", "no rows", "both"],
+     ([{"emb": ([], [])}], ["bias"]), ([{"emb": ([1], column(0))}, {"bias": [1.0, 2.0]}], [])],
+    ids=["nobody", "zeros", "zero row", "no rows", "empty lists", "both"],
 )  # fmt: skip
 def test_group_take_says_which_members_all_gradients_left_out(group, gradients, untouched):
     for gradient in gradients:

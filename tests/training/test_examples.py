@@ -29,14 +29,15 @@ def test_matrix_factorisation_goes_on_when_a_worker_is_gone_half_way(form):
     assert last < min(half, 0.5)
 
 
-def test_example_of_the_documentation_does_what_it_says():
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="servers need Linux")
+def test_example_of_the_documentation_does_what_it_says(tmp_path):
     text = (EXAMPLE.parents[1] / "docs" / "training.md").read_text(encoding="utf-8")
     code = re.search(r"^```python\n(.*?)^```", text, re.MULTILINE | re.DOTALL)[1]
-    # Three of four are in every round: all but one are in fifty of a hundred at least, however threads are scheduled.
     check = """
-rows = np.sort(np.abs(table[:4]).max(1))
-assert rows[2] < 0.01 and rows[3] <= 1 and (table[4] == 1).all(), table
-assert abs(bias + 1).max() < 0.01, bias
+    guess = table @ params.export("item").T
+    assert np.square(guess - np.indices(guess.shape).sum(0) % 2).mean() < 0.01  # it begins at 0.5
 """
-    done = subprocess.run([*STRICT_PYTHON, "-c", code + check], capture_output=True, text=True, timeout=100)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "100 rounds\n", "")
+    (tmp_path / "program.py").write_text(code + check)
+    done = subprocess.run([*STRICT_PYTHON, tmp_path / "program.py"], capture_output=True, text=True, timeout=100)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "200 rounds\n", "")

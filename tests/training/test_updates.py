@@ -346,3 +346,36 @@ def test_torch_optimizer_of_other_parameters_is_refused(torch):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with pytest.raises(gq.InvalidArgumentError, match="not state_dict"):
         gq.SyncReplicas(two_members(), 2, num_workers=2, update=optimizer, params=model.state_dict())
+
+
+@pytest.mark.frameworks
+def test_list_of_optimizers_steps_the_merged_rows_where_the_take_has_left_them(monkeypatch):
+    torch = pytest.importorskip("torch")
+    from gradquorum.torch import fused, optim
+
+    table, bias = torch.nn.Parameter(torch.zeros(6, 2)), torch.nn.Parameter(torch.zeros(2))
+    optimizers = [optim.SGD([("emb", table)], lr=1.0), torch.optim.SGD([("bias", bias)], lr=2.0)]
+    group, taken, stepped = two_members(), [], []
+    build, run = group._build, fused.FusedStep.run
+    monkeypatch.setattr(group, "_build", lambda merged: taken.append(build(merged)) or taken[-1])
+    monkeypatch.setattr(fused.FusedStep, "run", lambda step, *rest: stepped.append(step) or run(step, *rest))
+    with gq.SyncReplicas(group, 2, num_workers=2, update=optimizers) as sync:
+        make_round(
+            sync, [{"emb": ([4, 1], [[2, 2], [4, 4]]), "bias": [1, 1]}, {"emb": ([4], [[4, 6]]), "bias": [3, 5]}]
+        )
+    assert (table[[1, 4]].tolist(), bias.tolist()) == ([[-2, -2], [-3, -4]], [-4, -6])
+    assert (table.grad, bias.grad) == (None, None)
+    assert np.shares_memory(stepped[0].values, taken[0]["emb"].values)
+    assert stepped[0].indices.tolist() == [1, 4]  # they ascend: the kernel neither sorts nor copies the rows
+
+
+@pytest.mark.frameworks
+@pytest.mark.parametrize(("num_rows", "num_lines"), [(6, 0), (1 << 22, 1)])
+def test_optax_says_once_what_a_large_table_costs(caplog, num_rows, num_lines):
+    optax = pytest.importorskip("optax")
+    group = group_of(emb=gq.SparseSpec("float32", (num_rows, 1)))
+    params = {"emb": np.zeros((num_rows, 1), np.float32)}
+    with gq.SyncReplicas(group, 2, num_workers=2, update=optax.sgd(1.0), params=params) as sync:
+        for _ in range(2):
+            make_round(sync, [{"emb": ([1], [[1.0]])}] * 2)
+    assert caplog.text.count("all 17 MB of the tables") == len(caplog.records) == num_lines

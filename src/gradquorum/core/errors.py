@@ -86,6 +86,10 @@ class ClosedError(GradQuorumError, RuntimeError):
     """The accumulator, group or worker handle is closed, or belongs to another process."""
 
 
+class ParametersClosedError(ClosedError):
+    """The parameters have been closed. A worker whose training has ended, too, takes that for its end."""
+
+
 class ResourceExhaustedError(GradQuorumError, MemoryError):
     """There is no memory for a gradient or a result. Nothing has changed, and nothing is lost.
 

@@ -24,6 +24,8 @@ class RowOptimizer(Struct, frozen=True):
 
     lr: LearningRate = 1e-3
 
+    kind: ClassVar[str] = ""
+    """Its name in checkpoints."""
     state_names: ClassVar[tuple[str, ...]] = ()
     """The arrays of its state, by PyTorch's names."""
     is_rowwise: ClassVar[bool] = False
@@ -70,6 +72,8 @@ class SGD(RowOptimizer, frozen=True):
 
     weight_decay: float = 0
 
+    kind = "SGD"
+
     def row_update(self, lr: float, count: int, *, dense: bool = False) -> RowUpdate:
         return RowUpdate("sgd", lr, keep=1 - lr * self.weight_decay)
 
@@ -92,6 +96,7 @@ class Adagrad(RowOptimizer, frozen=True):
     initial_accumulator_value: float = 0
     weight_decay: float = 0
 
+    kind = "Adagrad"
     state_names = ("sum",)
 
     @property
@@ -118,6 +123,7 @@ class RowWiseAdagrad(RowOptimizer, frozen=True):
     eps: float = 1e-8
     weight_decay: float = 0
 
+    kind = "RowWiseAdagrad"
     state_names = ("sum",)
     is_rowwise = True
 
@@ -146,6 +152,7 @@ class SparseAdam(RowOptimizer, frozen=True):
     eps: float = 1e-8
     weight_decay: float = 0
 
+    kind = "SparseAdam"
     state_names = ("exp_avg", "exp_avg_sq")
 
     def row_update(self, lr: float, count: int, *, dense: bool = False) -> RowUpdate:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar
 
 from gradquorum.api.base import AbstractAccumulator
-from gradquorum.api.internal import spec_of, take_with_step, target_of
+from gradquorum.api.internal import spec_of, target_of
 from gradquorum.core.errors import DeadlineExceededError, InvalidArgumentError, UnavailableError
 from gradquorum.core.host.control import MostGradients
 from gradquorum.core.inputs.arrays import as_integer
@@ -27,8 +28,8 @@ class Requirement(NamedTuple):
     spare: int
     num_workers: int
 
-    def take(self, group: AbstractAccumulator[R], seconds: float) -> tuple[R, int]:
-        """Take a round by the rule and the current workers, waiting at most `seconds`; return it with its step.
+    def take(self, group: AbstractAccumulator[Any], take: Callable[[int, float], R], seconds: float) -> R:
+        """Call ``take(num_required, timeout)`` by the rule and the current workers, waiting at most `seconds`.
 
         Raises:
             DeadlineExceededError: not yet. Call again: somebody may have left, or come back, meanwhile.
@@ -36,14 +37,14 @@ class Requirement(NamedTuple):
         """
         if self.fixed is not None:
             try:
-                return take_with_step(group, self.fixed, seconds)
+                return take(self.fixed, seconds)
             except UnavailableError as error:
                 raise self._out_of_reach(error, group) from None
         while True:
             number = self.num_workers
             while group.num_workers < self.num_workers:  # only the round knows who has left: probe it
                 try:
-                    return take_with_step(group, number, 0.0)  # succeeds if everything that can come is here
+                    return take(number, 0.0)  # succeeds if everything that can come is here
                 except DeadlineExceededError:
                     break  # this quorum is reachable
                 except UnavailableError as error:
@@ -51,7 +52,7 @@ class Requirement(NamedTuple):
                     if number < 1:
                         raise self._out_of_reach(error, group) from None
             try:
-                return take_with_step(group, max(number - self.spare, 1), seconds)
+                return take(max(number - self.spare, 1), seconds)
             except UnavailableError as error:
                 if error.live is None:
                     raise

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Self
 
 from gradquorum.api.base import AbstractAccumulator
-from gradquorum.api.internal import target_of
+from gradquorum.api.internal import take_with_step, target_of
+from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import (
     CancelledError,
     ClosedError,
     DeadlineExceededError,
     InvalidArgumentError,
+    ParametersClosedError,
     UnavailableError,
 )
 from gradquorum.core.host.control import NumAccepted
@@ -67,11 +70,12 @@ class SyncReplicas:
         num_workers: M. Workers are numbered from 0 to M - 1.
         update: what to do with a merged gradient:
 
+            * `Parameters` of this group: the fastest way. Each round is one call of their `update`.
             * a function ``update(gradient)`` or ``update(gradient, step)``. The gradient is what a take of `group`
               returns, and the step is that of the parameters on which it was computed.
-            * a torch optimizer. Each member's gradient becomes the ``.grad`` of the parameter with its name, a
-              coalesced sparse tensor or a dense one; then come ``step()`` and ``zero_grad()``. Use an optimizer that
-              supports sparse gradients (SGD, Adagrad, SparseAdam), made with ``model.named_parameters()``.
+            * a torch optimizer, or a list of them. Each member's gradient becomes the ``.grad`` of the parameter with
+              its name, a coalesced sparse tensor or a dense one; then come ``step()`` and ``zero_grad()``. Make it with
+              ``model.named_parameters()``; those of `gradquorum.torch.optim` are the fastest.
             * an optax transformation, with `params`. It gets dense gradients, because optax works on dense trees, so
               the cost of a step grows with the size of the table. NumPy arrays in `params` are changed in place; others
               are replaced in `SyncReplicas.params`.
@@ -133,7 +137,7 @@ class SyncReplicas:
         self._requirement = check_requirement(num_required, self._num_workers, self._max_per_worker)
         check_membership(group, self._num_workers, self._max_per_worker)
         self._group: AbstractAccumulator[Any] = group
-        self._update: AbstractUpdate | None = None if update is None else make_update(group, update, params)
+        self._update = None if update is None else make_update(group, update, params)
         self._process = os.getpid()
         self._running = new_lock()
         self._failures: list[tuple[int, Exception]] = []
@@ -234,10 +238,11 @@ class SyncReplicas:
         finally:
             self._running.release()
 
-    def _run(self, update: AbstractUpdate, rounds: int | None, timeout: float | None) -> int:
+    def _run(self, update: AbstractUpdate | Parameters, rounds: int | None, timeout: float | None) -> int:
         made = 0
         self._forget_outdated()
         self._publish_current()
+        take = functools.partial(self._take_for, update)
         try:
             while rounds is None or made < rounds:
                 if self._taken is None:
@@ -245,12 +250,17 @@ class SyncReplicas:
                         with _until_closed():
                             self._check_backups()
                     try:
-                        self._wait(timeout)
+                        self._wait(take, timeout)
                     except UnavailableError as error:
                         if rounds is not None or error.live is None:  # the latter: the server is gone
                             raise
                         _logger.info("run: ended after %d rounds: %s", made, error)
                         break
+                if isinstance(update, Parameters):
+                    made += 1
+                    with _until_closed():
+                        self._heard, self._heard_step = self._last_sequences(), update.step
+                    continue
                 assert self._taken is not None
                 gradient, step = self._taken
                 self._taken = None  # a round is never given to `update` twice
@@ -265,6 +275,20 @@ class SyncReplicas:
         self._raise_failure()
         return made
 
+    def _take_for(self, update: AbstractUpdate | Parameters, num_required: int, timeout: float) -> None:
+        """Take a round. `Parameters` apply it and publish the step in the same call; for others `_taken` keeps it."""
+        if isinstance(update, Parameters):
+            try:
+                update.update(num_required, timeout=timeout)
+            except ParametersClosedError:
+                if self._group.closed:
+                    raise
+                raise InvalidArgumentError(
+                    "run: expected open Parameters as update, got closed ones; close them after the training"
+                ) from None
+        else:
+            self._taken = take_with_step(self._group, num_required, timeout)
+
     def _forget_outdated(self) -> None:
         """Drop the round kept by an interrupted `run` if the step was set since: it belongs to other parameters."""
         if self._taken is not None and self._taken[1] + 1 != self._group.global_step:
@@ -277,15 +301,14 @@ class SyncReplicas:
         if self._group.published_step != step and not self._group.num_undelivered and self._taken is None:
             self._group.publish(step)
 
-    def _wait(self, timeout: float | None) -> None:
-        """Wait for the quorum, adapting to the live workers, and keep the round in `_taken`."""
+    def _wait(self, take: Callable[[int, float], None], timeout: float | None) -> None:
+        """Call `take` until it gets a round, adapting the quorum to the live workers."""
         deadline, wait = Deadline(timeout), LongWait()
         while True:
             self._raise_failure()
             try:
                 with _until_closed():
-                    left = deadline.left(_POLL_SECONDS)
-                    self._taken = self._requirement.take(self._group, left)
+                    self._requirement.take(self._group, take, deadline.left(_POLL_SECONDS))
                 return
             except DeadlineExceededError as error:
                 if deadline.passed:
@@ -350,11 +373,11 @@ class SyncReplicas:
 
     @property
     def params(self) -> Any:
-        """The current parameters, in the form in which `params` was given; None if `update` is a function.
+        """The current parameters: the `Parameters`, or in the form in which `params` was given; None for a function.
 
         Each step creates a new mapping; with NumPy arrays and torch, the arrays in it stay the same objects.
         """
-        return None if self._update is None else self._update.params
+        return self._update.params if isinstance(self._update, AbstractUpdate) else self._update
 
     @property
     def closed(self) -> bool:

@@ -6,6 +6,7 @@ functions of a `GradientTransformation`.
 
 from __future__ import annotations
 
+import logging
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
@@ -17,6 +18,7 @@ from numpy.typing import NDArray
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.api.internal import spec_of
+from gradquorum.api.parameters import Parameters, check_updates
 from gradquorum.core.dtypes import as_dtype
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.names import renamed
@@ -25,6 +27,9 @@ from gradquorum.core.values.gradients import GroupGradient, SparseGradient
 
 _ONLY = ""
 """The name of an accumulator's one member."""
+_LARGE_TABLE_BYTES = 1 << 24
+
+_logger = logging.getLogger("gradquorum")
 
 
 class AbstractUpdate(ABC):
@@ -38,21 +43,27 @@ class AbstractUpdate(ABC):
         """Change the parameters by the gradient of a step."""
 
 
-def make_update(group: AbstractAccumulator[Any], update: Any, params: Any) -> AbstractUpdate:
-    """Wrap the `update` argument of `SyncReplicas`.
+def make_update(group: AbstractAccumulator[Any], update: Any, params: Any) -> AbstractUpdate | Parameters:
+    """Wrap the `update` argument of `SyncReplicas`. `Parameters` need no wrapper: they take their rounds themselves.
 
     Raises:
         InvalidArgumentError: `update` is of no supported kind, or `params` do not fit.
     """
+    if isinstance(update, Parameters):
+        check_updates(update, group)
+        if params is not None:
+            raise InvalidArgumentError("params: expected None with Parameters as update: they are the parameters")
+        return update
     torch = sys.modules.get("torch")
-    if torch is not None and isinstance(update, torch.optim.Optimizer):
-        return _TorchUpdate(group, update, params)
+    optimizers = update if isinstance(update, (list, tuple)) else [update]
+    if torch is not None and optimizers and all(isinstance(one, torch.optim.Optimizer) for one in optimizers):
+        return _TorchUpdate(group, list(optimizers), params)
     if isinstance(update, tuple) and callable(getattr(update, "init", None)) and hasattr(update, "update"):
         return _OptaxUpdate(group, update, params)
     if not callable(update):
         raise InvalidArgumentError(
-            "update: expected a function of the gradient, a torch optimizer or an optax transformation, got "
-            f"{update!r}; for several optimizers, or another kind, write a function that calls them"
+            "update: expected a function of the gradient, Parameters, a torch optimizer or a list of them, or an optax "
+            f"transformation, got {update!r}; for another kind of optimizer, write a function that calls it"
         )
     if params is not None:
         raise InvalidArgumentError("params: expected None with a function as update: it knows its parameters")
@@ -96,11 +107,13 @@ def _wants_step(function: Callable[..., object]) -> bool:
 class _TorchUpdate(AbstractUpdate):
     """Assigns each member's gradient to its parameter's ``.grad``, then calls `step` and `zero_grad`."""
 
-    def __init__(self, group: AbstractAccumulator[Any], optimizer: Any, params: Any) -> None:
-        _check_steps_alone(optimizer)
-        self._optimizer = optimizer
-        self._params = _members_of(group, _torch_params(group, optimizer) if params is None else params)
-        stepped = {id(parameter) for one in optimizer.param_groups for parameter in one["params"]}
+    def __init__(self, group: AbstractAccumulator[Any], optimizers: list[Any], params: Any) -> None:
+        for optimizer in optimizers:
+            _check_steps_alone(optimizer)
+        self._optimizers = optimizers
+        param_groups = [one for optimizer in optimizers for one in optimizer.param_groups]
+        self._params = _members_of(group, _torch_params(group, param_groups) if params is None else params)
+        stepped = {id(parameter) for one in param_groups for parameter in one["params"]}
         for name, parameter in self._params.items():
             if id(parameter) not in stepped:
                 raise InvalidArgumentError(
@@ -117,8 +130,10 @@ class _TorchUpdate(AbstractUpdate):
             if isinstance(member, SparseGradient):
                 _check_rows(member, parameter)
             parameter.grad = grad_for(name, parameter, member)
-        self._optimizer.step()
-        self._optimizer.zero_grad()
+        for optimizer in self._optimizers:
+            optimizer.step()
+        for optimizer in self._optimizers:
+            optimizer.zero_grad()
 
 
 def _check_steps_alone(optimizer: Any) -> None:
@@ -133,9 +148,8 @@ def _check_steps_alone(optimizer: Any) -> None:
         ) from None
 
 
-def _torch_params(group: AbstractAccumulator[Any], optimizer: Any) -> Any:
-    """Return an optimizer's parameters by the names it was given, or its only one for an accumulator."""
-    param_groups = optimizer.param_groups
+def _torch_params(group: AbstractAccumulator[Any], param_groups: list[dict[str, Any]]) -> Any:
+    """Return the optimizers' parameters by the names they were given, or the only one for an accumulator."""
     if not isinstance(group, AccumulatorGroup):
         found = [parameter for one in param_groups for parameter in one["params"]]
         if len(found) == 1:
@@ -169,6 +183,7 @@ class _OptaxUpdate(AbstractUpdate):
         self._transformation = transformation
         self._params = _members_of(group, params)
         self.params = _as_given(group, self._params)
+        _log_cost_of_dense(group, self._params)
         self._state = transformation.init(self._snapshot())
 
     def __call__(self, gradient: Any, step: int) -> None:
@@ -189,6 +204,18 @@ class _OptaxUpdate(AbstractUpdate):
         """Return a snapshot of the parameters: JAX may read a NumPy array asynchronously, after we changed it."""
         copies = {name: np.array(old) if isinstance(old, np.ndarray) else old for name, old in self._params.items()}
         return _as_given(self._group, copies)
+
+
+def _log_cost_of_dense(group: AbstractAccumulator[Any], params: dict[str, Any]) -> None:
+    """Warn if the sparse members have large tables, all of which each step then goes through several times."""
+    tables = [params[name] for name, spec in spec_of(group).members.items() if isinstance(spec, SparseSpec)]
+    num_bytes = sum(table.nbytes for table in tables)
+    if num_bytes >= _LARGE_TABLE_BYTES:
+        _logger.warning(
+            "update: optax works on dense gradients, so each step allocates, reads and writes all %.0f MB of the "
+            "tables several times, however few rows it touches; gradquorum.Parameters steps only the touched rows",
+            num_bytes / 1e6,
+        )
 
 
 def _dense(member: Any, parameter: Any) -> NDArray[Any]:

@@ -11,7 +11,7 @@ from typing import Any, Self, SupportsFloat
 
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.internal import offer, spec_of, target_of
-from gradquorum.core.errors import CancelledError, ClosedError, DeadlineExceededError
+from gradquorum.core.errors import CancelledError, ClosedError, DeadlineExceededError, ParametersClosedError
 from gradquorum.core.host.control import NumAccepted
 from gradquorum.core.inputs.arguments import check_timeout
 from gradquorum.core.system.clock import Deadline
@@ -206,6 +206,7 @@ class ReplicaWorker:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
         ended = self._training_closed and isinstance(error, (CancelledError, ClosedError))
+        ended = ended or (isinstance(error, ParametersClosedError) and self._group.closed)
         if isinstance(error, Exception) and not ended:
             self._report(self.name, error)  # before leaving, which may wake the chief
         self.leave()

@@ -220,13 +220,12 @@ def _train(examples: Examples, settings: Settings, place: Place, epochs: int, re
     num_pairs = epochs * len(examples.pairs)
     with report.training(training, num_pairs) as on_step:
         training.run(num_pairs=num_pairs, on_step=on_step)
-    words = examples.corpus.words
+    words, vectors = examples.corpus.words, training.vectors
     nearest = {
-        probe: [words[i] for i in training.vectors.nearest(words.index(probe), NUM_NEIGHBOURS)]
-        for probe in _probes(words)
+        probe: [words[i] for i in vectors.nearest(words.index(probe), NUM_NEIGHBOURS)] for probe in _probes(words)
     }
     report.nearest(nearest)
-    return training.vectors
+    return vectors
 
 
 def _compare_quorums(examples: Examples, settings: Settings, place: Place, seconds: int, report: Report) -> None:

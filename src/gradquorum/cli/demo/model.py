@@ -1,4 +1,4 @@
-"""Skip-gram with negative sampling in plain NumPy: the loss, its gradients, and the update.
+"""Skip-gram with negative sampling in plain NumPy: the loss and its gradients.
 
 Nothing here knows of workers or accumulators. Gradients come out *raw*, as any embedding layer makes them:
 one row per look-up, in the order of the look-ups, the same id as often as it was looked up.
@@ -6,9 +6,8 @@ one row per look-up, in the order of the look-ups, the same id as often as it wa
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -16,6 +15,7 @@ import numpy.typing as npt
 from gradquorum.cli.demo.corpus import Ids
 
 Floats = npt.NDArray[np.float32]
+Rows = Mapping[str, Floats]  # by table, the rows of a batch's ids
 RawGradient = tuple[Ids, Floats]  # ids [n], unsorted and repeated; rows [n, dim]
 
 
@@ -30,6 +30,11 @@ class Batch:
 
     centers: Ids
     targets: Ids
+
+    @property
+    def ids(self) -> dict[str, Ids]:
+        """The ids by table: a word has one vector as a center (`input`), and one as a neighbour (`output`)."""
+        return {"input": self.centers, "output": self.targets}
 
 
 class NegativeSampler:
@@ -53,39 +58,37 @@ class NegativeSampler:
                 yield self.batch(pairs[order[start : start + size]], rng)
 
 
+def loss(rows: Rows) -> float:
+    """Return the mean over a batch of -log sigmoid(true score) - sum of log sigmoid(-false score)."""
+    scores = _scores(rows)
+    scores[:, 0] *= -1
+    return float(np.logaddexp(0, scores).sum(axis=1, dtype=np.float64).mean())
+
+
+def gradients(batch: Batch, rows: Rows) -> dict[str, RawGradient]:
+    """Return the gradient of `loss`: for each table the ids looked up and one row per look-up."""
+    centers, targets = rows["input"], rows["output"]
+    errors = 0.5 + 0.5 * np.tanh(0.5 * _scores(rows))  # sigmoid(score)
+    errors[:, 0] -= 1  # the derivative of the loss by a score is sigmoid(score) - label
+    errors /= len(batch.centers)
+    center_rows = np.matmul(errors[:, None, :], targets)[:, 0, :]
+    target_rows = errors[:, :, None] * centers[:, None, :]
+    return {
+        "input": (batch.centers, center_rows),
+        "output": (batch.targets.ravel(), target_rows.reshape(-1, centers.shape[1])),
+    }
+
+
+def _scores(rows: Rows) -> Floats:
+    scores: Floats = np.matmul(rows["output"], rows["input"][:, :, None])[:, :, 0]
+    return scores
+
+
+@dataclass(frozen=True)
 class WordVectors:
-    """Two tables: a word looked up as a center (`input`), and as a neighbour (`output`)."""
+    """The result of a training: the table `input`, `[words, dim]`."""
 
-    def __init__(
-        self,
-        num_words: int,
-        dim: int,
-        rng: np.random.Generator,
-        zeros: Callable[[tuple[int, ...], Any], npt.NDArray[Any]] = np.zeros,
-    ) -> None:
-        """Make the tables with `zeros(shape, dtype)`."""
-        self.input: Floats = zeros((num_words, dim), np.float32)
-        self.input[...] = rng.uniform(-0.5 / dim, 0.5 / dim, (num_words, dim))
-        self.output: Floats = zeros((num_words, dim), np.float32)
-
-    def loss(self, batch: Batch) -> float:
-        """Return the mean over the batch of -log sigmoid(true score) - sum of log sigmoid(-false score)."""
-        scores = self._scores(self.input[batch.centers], self.output[batch.targets])
-        scores[:, 0] *= -1
-        return float(np.logaddexp(0, scores).sum(axis=1, dtype=np.float64).mean())
-
-    def gradients(self, batch: Batch) -> dict[str, RawGradient]:
-        """Return the gradient of `loss`: for each table the ids looked up and one row per look-up."""
-        centers, targets = self.input[batch.centers], self.output[batch.targets]
-        errors = 0.5 + 0.5 * np.tanh(0.5 * self._scores(centers, targets))  # sigmoid(score)
-        errors[:, 0] -= 1  # the derivative of the loss by a score is sigmoid(score) - label
-        errors /= len(batch.centers)
-        center_rows = np.matmul(errors[:, None, :], targets)[:, 0, :]
-        target_rows = errors[:, :, None] * centers[:, None, :]
-        return {
-            "input": (batch.centers, center_rows),
-            "output": (batch.targets.ravel(), target_rows.reshape(-1, centers.shape[1])),
-        }
+    input: Floats
 
     def centered(self) -> Floats:
         """Return the result of the training: the input vectors minus their mean, which says nothing about a word."""
@@ -98,25 +101,3 @@ class WordVectors:
         vectors /= np.linalg.norm(vectors, axis=1, keepdims=True) + 1e-12
         order = np.argsort(-(vectors @ vectors[word]), kind="stable")
         return [int(i) for i in order if i != word][:num]
-
-    @staticmethod
-    def _scores(centers: Floats, targets: Floats) -> Floats:
-        scores: Floats = np.matmul(targets, centers[:, :, None])[:, :, 0]
-        return scores
-
-
-class Adagrad:
-    """Adagrad on the rows that a gradient touches; all other rows and their history stay as they are.
-
-    Source: Duchi, Hazan and Singer 2011. The history starts at `epsilon`, which rules out a division by zero.
-    """
-
-    def __init__(self, table: Floats, learning_rate: float, epsilon: float = 1e-12) -> None:
-        self._table = table
-        self._history = np.full_like(table, epsilon)
-        self._learning_rate = np.float32(learning_rate)
-
-    def update(self, indices: Ids, rows: Floats) -> None:
-        """Change `table[indices]` in place. `indices` must not repeat: that is what a take promises."""
-        self._history[indices] += rows * rows
-        self._table[indices] -= self._learning_rate * rows / np.sqrt(self._history[indices])

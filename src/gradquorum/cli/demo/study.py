@@ -17,12 +17,11 @@ from typing import Any
 import numpy as np
 
 import gradquorum as gq
-from gradquorum.cli.demo.model import Adagrad, Batch, WordVectors
-from gradquorum.cli.demo.training import Engine, Examples
-from gradquorum.core.values.gradients import GroupGradient
+from gradquorum.cli.demo import model
+from gradquorum.cli.demo.model import Batch
+from gradquorum.cli.demo.training import Engine, Examples, make_group, make_parameters
 
 NUM_POINTS = 40  # of a curve
-_MEMBERS = ("input", "output")
 
 
 @dataclass(frozen=True)
@@ -132,18 +131,13 @@ class Trial:
         self._examples, self._settings, self._stragglers = examples, settings, stragglers
         self._seed = seed
         self._curve = Curve(stragglers.name, regime.name, seed)
-        shape = len(examples.corpus.words), settings.dim
-        self._vectors = WordVectors(*shape, np.random.default_rng(seed))
-        self._adagrad = {name: Adagrad(getattr(self._vectors, name), settings.learning_rate) for name in _MEMBERS}
         self._regime = regime
         membership: dict[str, Any] = {}
         if regime.required is not None:
             membership = {"expected_workers": settings.workers, "max_per_worker": 1}
-        spec = gq.SparseSpec(np.float32, shape, "MEAN_BY_COUNT")
-        self._group = gq.AccumulatorGroup(
-            dict.fromkeys(_MEMBERS, spec), order="worker", engine=settings.engine, **membership
-        )
-        self._snapshots: list[WordVectors] = []
+        self._group = make_group(len(examples.corpus.words), settings.dim, engine=settings.engine, **membership)
+        self._params = make_parameters(self._group, settings.dim, settings.learning_rate, seed)
+        self._snapshots: list[model.Rows] = []
         self._used = 0
         self._stale = [0] * settings.workers  # each entry is written by its worker only, like the next one's
         self._lags = [(0, 0)] * settings.workers
@@ -161,14 +155,14 @@ class Trial:
             self._keep_point()
             if self._regime.required is None:
                 futures = [pool.submit(self._work_asynchronously, index) for index in range(workers)]
-                for gradients in self._group.rounds(1):
-                    self._update(gradients)
             else:
-                futures = []
-                with suppress(gq.ClosedError):  # the time is over before it has begun
-                    sync = gq.SyncReplicas(self._group, self._regime.required, num_workers=workers, update=self._update)
-                    futures = [pool.submit(self._work, sync, index) for index in range(workers)]
-                    sync.run(None)
+                sync = gq.SyncReplicas(self._group, self._regime.required, num_workers=workers, update=None)
+                futures = [pool.submit(self._work, sync, index) for index in range(workers)]
+            with suppress(
+                gq.ClosedError, gq.CancelledError, gq.UnavailableError
+            ):  # the time is over, or workers failed
+                while True:
+                    self._record(self._params.update(self._regime.required or 1).num_gradients)
         for future in futures:
             future.result()
         return self._finish()
@@ -177,7 +171,7 @@ class Trial:
         """Run one worker of a regime with a quorum."""
         with suppress(gq.ClosedError), sync.worker(index) as worker:
             for (batch, delay), _ in zip(self._tasks(index), worker, strict=False):
-                gradients = self._vectors.gradients(batch)
+                gradients = model.gradients(batch, self._params.lookup(batch.ids))
                 if self._over.wait(delay):
                     return
                 receipt = worker.apply(gradients)
@@ -188,7 +182,7 @@ class Trial:
         with suppress(gq.ClosedError):  # the time is over
             for batch, delay in self._tasks(index):
                 step = self._group.published_step
-                gradients = self._vectors.gradients(batch)
+                gradients = model.gradients(batch, self._params.lookup(batch.ids))
                 if self._over.wait(delay):
                     return
                 receipt = self._group.apply(gradients, local_step=None, worker=index)
@@ -209,11 +203,8 @@ class Trial:
         else:
             self._stale[index] += 1
 
-    def _update(self, gradients: GroupGradient) -> None:
-        for table, adagrad in self._adagrad.items():
-            indices, rows, _ = gradients[table]
-            adagrad.update(indices, rows)
-        self._used += gradients.num_gradients
+    def _record(self, num_gradients: int) -> None:
+        self._used += num_gradients
         self._curve.steps += 1
         if self._elapsed() >= len(self._snapshots) * self._settings.seconds / NUM_POINTS:
             self._keep_point()
@@ -222,9 +213,7 @@ class Trial:
         return time.perf_counter() - self._start
 
     def _keep_point(self) -> None:
-        copied = WordVectors.__new__(WordVectors)
-        copied.input, copied.output = self._vectors.input.copy(), self._vectors.output.copy()
-        self._snapshots.append(copied)
+        self._snapshots.append(self._params.lookup({"input": None, "output": None}))
         self._curve.seconds.append(self._elapsed())
         self._curve.gradients.append(self._used)
 
@@ -232,7 +221,8 @@ class Trial:
         curve = self._curve
         if curve.gradients[-1] < self._used:
             self._keep_point()
-        curve.losses = [vectors.loss(self._examples.held_out) for vectors in self._snapshots]
+        ids = self._examples.held_out.ids
+        curve.losses = [model.loss({name: tables[name][ids[name]] for name in ids}) for tables in self._snapshots]
         curve.stale = sum(self._stale)
         counts, totals = (sum(column) for column in zip(*self._lags, strict=True))
         curve.lag = totals / max(counts, 1)

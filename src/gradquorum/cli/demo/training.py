@@ -6,6 +6,7 @@ This is the part of the demo to read first: `Worker` is all that a worker does, 
 from __future__ import annotations
 
 import contextlib
+import functools
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -15,10 +16,10 @@ import numpy as np
 import numpy.typing as npt
 
 import gradquorum as gq
+from gradquorum.cli.demo import model
 from gradquorum.cli.demo.corpus import Corpus, Ids
-from gradquorum.cli.demo.model import Adagrad, Batch, NegativeSampler, WordVectors
+from gradquorum.cli.demo.model import Batch, NegativeSampler, WordVectors
 from gradquorum.cli.launch import Place, launch_workers
-from gradquorum.core.values.gradients import GroupGradient
 
 Engine = Literal["native", "reference"]
 MAX_HELD_OUT = 4096  # pairs
@@ -106,7 +107,7 @@ class Worker:
         index: which worker this is.
         settings: how to train.
         examples: of which it has every `settings.workers`-th.
-        vectors: the tables that the chief updates.
+        params: the tables, which the chief updates.
         group: where its gradients go.
         stale: for each worker, the gradients that came too late; each entry is written by its worker only.
     """
@@ -114,7 +115,7 @@ class Worker:
     index: int
     settings: Settings
     examples: Examples
-    vectors: WordVectors
+    params: gq.Parameters
     group: gq.AccumulatorGroup
     stale: npt.NDArray[np.int64]
 
@@ -134,7 +135,7 @@ class Worker:
             worker.begin()  # remembers the published step: the one of the tables read below
             if self.index == self.settings.workers - 1:
                 self._straggle()
-            receipt = worker.apply(self.vectors.gradients(batch))
+            receipt = worker.apply(model.gradients(batch, self.params.lookup(batch.ids)))
             if receipt:
                 batch = next(batches)
                 group.wait_published(receipt.step + 1)
@@ -148,12 +149,24 @@ class Worker:
             self.group.wait_published(_NEVER, timeout=self.settings.straggler)
 
 
+def make_group(num_words: int, dim: int, **options: Any) -> gq.AccumulatorGroup:
+    """Return a group for both tables."""
+    spec = gq.SparseSpec(np.float32, (num_words, dim), "MEAN_BY_COUNT")
+    return gq.AccumulatorGroup({"input": spec, "output": spec}, order="worker", **options)
+
+
+def make_parameters(group: gq.AccumulatorGroup, dim: int, learning_rate: float, seed: int) -> gq.Parameters:
+    """Return the tables as word2vec begins them: small random centers, and neighbours of zeros."""
+    init = {"input": gq.init.Uniform(-0.5 / dim, 0.5 / dim)}
+    return gq.Parameters(group, gq.optim.Adagrad(learning_rate), init=init, seed=seed)
+
+
 class Training:
-    """Trains `vectors` on `examples` with a chief and `settings.workers` workers.
+    """Trains word vectors on `examples` with a chief and `settings.workers` workers.
 
     Without a server the workers are threads. With one they are processes: the group is the server's, and the tables
     are in shared memory. The chief is in the server's process. With "ray" in its place the workers are tasks of a Ray
-    cluster on this machine, where the group lives, too.
+    cluster on this machine, where their group lives, too; the chief passes each of its rounds on to the tables.
 
     Both tables are members of one group, so a gradient counts for both or for neither.
 
@@ -176,23 +189,21 @@ class Training:
             settings, batch_size=min(settings.batch_size, len(examples.pairs) // settings.workers)
         )
         self._place = place
-        zeros: Callable[[tuple[int, ...], Any], npt.NDArray[Any]] = np.zeros if place is None else gq.shared_table
-        num_words, dim = len(examples.corpus.words), settings.dim
-        self.vectors = WordVectors(num_words, dim, np.random.default_rng(settings.seed), zeros)
-        self._stale = zeros((settings.workers,), np.int64)
-        self._adagrad = {
-            "input": Adagrad(self.vectors.input, settings.learning_rate),
-            "output": Adagrad(self.vectors.output, settings.learning_rate),
-        }
-        spec = gq.SparseSpec(np.float32, (num_words, dim), "MEAN_BY_COUNT")
-        target = place or "local"
-        self._group = gq.AccumulatorGroup(
-            {"input": spec, "output": spec}, order="worker", engine=settings.engine, target=target
-        )
+        self._stale = (np.zeros if place is None else gq.shared_table)((settings.workers,), np.int64)
+        group_at = functools.partial(make_group, len(examples.corpus.words), settings.dim, engine=settings.engine)
+        self._group = group_at(target=place or "local")
+        self._server = gq.Server() if place == "ray" else None  # Parameters need a round of this machine
+        self._own_group = self._group if self._server is None else group_at(target=self._server)
+        self._params = make_parameters(self._own_group, settings.dim, settings.learning_rate, settings.seed)
+
+    @property
+    def vectors(self) -> WordVectors:
+        """A copy of the vectors as they are now."""
+        return WordVectors(self._params.export("input"))
 
     def held_out_loss(self) -> float:
         """Return the loss on the pairs that were set aside."""
-        return self.vectors.loss(self._examples.held_out)
+        return model.loss(self._params.lookup(self._examples.held_out.ids))
 
     def run(
         self,
@@ -210,31 +221,33 @@ class Training:
         """
         progress = Progress()
         workers = [
-            Worker(index, self._settings, self._examples, self.vectors, self._group, self._stale)
+            Worker(index, self._settings, self._examples, self._params, self._group, self._stale)
             for index in range(self._settings.workers)
         ]
-        with launch_workers(workers, self._place, self._group, seconds):
+        with self._server or contextlib.nullcontext(), launch_workers(workers, self._place, self._group, seconds):
             start = time.perf_counter()
-            for gradients in self._group.rounds(self._settings.required):  # each turn is a step, published at its end
-                self._update(gradients)
-                self._account(gradients, progress)
-                progress.seconds = time.perf_counter() - start
-                if on_step:
-                    on_step(progress)
-                if num_pairs is not None and progress.pairs >= num_pairs:
-                    break
+            with contextlib.suppress(gq.ClosedError, gq.CancelledError):  # the time is over, or a worker has failed
+                while num_pairs is None or progress.pairs < num_pairs:
+                    self._account(self._step(), progress)
+                    progress.seconds = time.perf_counter() - start
+                    if on_step:
+                        on_step(progress)
         progress.seconds = time.perf_counter() - start
         return progress
 
-    def _update(self, gradients: GroupGradient) -> None:
-        """Change the rows that the round touched: their ids come ascending and unique."""
-        for table, adagrad in self._adagrad.items():
-            indices, rows, _ = gradients[table]
-            adagrad.update(indices, rows)
+    def _step(self) -> int:
+        """Wait for a quorum, update the tables and publish the next step; return the number of gradients used."""
+        if self._own_group is self._group:
+            return self._params.update(self._settings.required).num_gradients
+        gradients = self._group.take(self._settings.required)
+        self._own_group.apply(gradients, local_step=None, worker=0)
+        self._params.update(1)
+        self._group.publish()
+        return gradients.num_gradients
 
-    def _account(self, gradients: GroupGradient, progress: Progress) -> None:
+    def _account(self, num_gradients: int, progress: Progress) -> None:
         progress.steps += 1
-        progress.accepted += gradients.num_gradients
+        progress.accepted += num_gradients
         progress.stale = int(self._stale.sum())
-        progress.pairs += gradients.num_gradients * self._settings.batch_size
+        progress.pairs += num_gradients * self._settings.batch_size
         progress.words = progress.pairs * self._examples.words_per_pair

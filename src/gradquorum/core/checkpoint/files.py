@@ -39,7 +39,12 @@ _logger = logging.getLogger("gradquorum")
 
 
 def write_arrays(
-    path: str | os.PathLike[str], arrays: Mapping[str, NDArray[Any]], metadata: Mapping[str, str], *, mode: int = 0o666
+    path: str | os.PathLike[str],
+    arrays: Mapping[str, NDArray[Any]],
+    metadata: Mapping[str, str],
+    *,
+    mode: int = 0o666,
+    suffix: str = ".gradquorum.tmp",
 ) -> str:
     """Write arrays so that the file is the old one or the new one at any moment, also after a crash.
 
@@ -50,6 +55,7 @@ def write_arrays(
         arrays: by name, of any strides: booleans, integers, float16 to float64, bfloat16 or complex64.
         metadata: text to keep with them. The key `CHECKSUM` gets the checksum.
         mode: permissions of the file, of which the process's mask may take some away.
+        suffix: ends the name of the file while it is written, so that each kind of writer knows its own leftovers.
 
     Returns:
         The checksum of the file.
@@ -61,7 +67,7 @@ def write_arrays(
     target = _as_path(path)
     header = make_header(arrays, metadata)
     folder = os.path.dirname(target) or os.curdir
-    beside = os.path.join(folder, f".{secrets.token_hex(8)}.gradquorum.tmp")
+    beside = os.path.join(folder, f".{secrets.token_hex(8)}{suffix}")
     try:
         with open(beside, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
             checksum = write_content(file, header, arrays)

@@ -18,8 +18,10 @@ from gradquorum._native import (
     coo_memory,
     coo_tensors,
     end_calls,
+    gather_rows,
     split,
     trim_memory,
+    update_rows,
 )
 from gradquorum.core.dtypes import is_bfloat16, real_dtype
 from gradquorum.core.engine.interface import (
@@ -220,12 +222,12 @@ class NativeEngine(AbstractEngine):
         values: NDArray[Any],
         num_threads: int | None = None,
     ) -> None:
-        _native.update_rows(*update, table, state, indices, values, _num_threads(num_threads))
+        update_rows(*update, table, state, indices, values, _num_threads(num_threads))
 
     def gather_rows(
         self, table: NDArray[Any], indices: NDArray[np.int64], num_threads: int | None = None
     ) -> NDArray[Any]:
-        return cast("NDArray[Any]", _native.gather_rows(table, indices, _num_threads(num_threads)))
+        return cast("NDArray[Any]", gather_rows(table, indices, _num_threads(num_threads)))
 
     def trim_memory(self, from_bytes: int = 0) -> int:
         return trim_memory(from_bytes)

@@ -137,6 +137,24 @@ class Discard(Operation[int], frozen=True):
         return round_.discard(handle)
 
 
+class BindParameters(Operation[None], frozen=True):
+    """Refuse from now on what cannot be a gradient of the round's `Parameters`."""
+
+    def run(self, round_: Round, handle: Handle) -> None:
+        round_.bind_parameters(handle)
+
+
+class RollBack(Operation[None], frozen=True):
+    """Drop all gradients that wait for a take, and set and publish a step, at one moment."""
+
+    mutates = True
+    is_idempotent = False
+    step: Step
+
+    def run(self, round_: Round, handle: Handle) -> None:
+        round_.roll_back(handle, self.step)
+
+
 class ObserveArrivals(Operation[None], frozen=True):
     """Start a new record of the arrival times of so many rounds; None stops recording."""
 

@@ -73,6 +73,7 @@ class RoundHost:
         """The takes that coroutines wait for, in case their event loop is closed under them."""
         self.round = Round(
             len(self._specs),
+            declared_row_shapes=tuple(map(_known_row_shape, self._specs)),
             expected_workers=options.expected_workers,
             max_per_worker=options.max_per_worker,
             max_bytes=options.max_bytes,
@@ -343,3 +344,8 @@ def _worker_order(contribution: Contribution) -> tuple[tuple[bool, int, str], bo
 def _empty_shape(spec: SparseSpec | DenseSpec) -> tuple[int, ...]:
     """Return the row shape (dense: the shape) of a round in which nobody said which."""
     return tuple(0 if size is None else size for size in spec._row_shape)
+
+
+def _known_row_shape(spec: SparseSpec | DenseSpec) -> tuple[int, ...] | None:
+    """Return the declared row shape (dense: the shape), or None unless all of it is known."""
+    return _empty_shape(spec) if spec.shape and None not in spec._row_shape else None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -49,7 +49,12 @@ def check_group(members: Mapping[str, SparseSpec | DenseSpec], gradients: Any) -
         elif isinstance(spec, DenseSpec):
             checked.append(check_dense(spec, where, gradients[member]))
         else:
-            checked.append(check_slices(spec, where, gradients[member], None)[0])
+            part, _ = check_slices(spec, where, gradients[member], None)
+            if part.row_shape is None and spec.shape and None not in spec.shape[1:]:  # no rows, but not left out
+                part, _ = check_sparse(
+                    spec, where, part.indices, np.empty((0, *cast("tuple[int, ...]", spec.shape[1:])), spec.dtype)
+                )
+            checked.append(part)
     return checked
 
 

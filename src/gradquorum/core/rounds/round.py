@@ -68,6 +68,7 @@ class Round:
         self,
         num_members: int,
         *,
+        declared_row_shapes: RowShapes | None = None,
         expected_workers: int | None = None,
         max_per_worker: int | None = None,
         max_bytes: int | None = None,
@@ -80,6 +81,9 @@ class Round:
         self._version = 0
         """Counts the commits."""
         self._no_row_shapes: RowShapes = (None,) * num_members
+        self._declared_row_shapes = declared_row_shapes or self._no_row_shapes
+        self._has_parameters = False
+        """Whether `Parameters` are updated from it. Then rows must have the declared shapes, and no step is ahead."""
         self._max_per_worker = max_per_worker
         self._is_bounded = max_bytes is not None
         """Whether there is a budget of memory."""
@@ -217,6 +221,10 @@ class Round:
                     status = ApplyStatus.STALE
                     if self._staleness.defers:
                         status, log = ApplyStatus.DEFERRED, self._deferred
+                if self._has_parameters:
+                    check_row_shapes(self._declared_row_shapes, contribution.row_shapes)
+                    if self._is_ahead(local_step):
+                        status = ApplyStatus.STALE
                 row_shapes = log.row_shapes
                 if status is not ApplyStatus.STALE:
                     if not log.contributions:
@@ -276,6 +284,10 @@ class Round:
         """Return how late a gradient of that step is at this moment."""
         return 0 if local_step is None else max(self.step - local_step, 0)
 
+    def _is_ahead(self, local_step: int | None) -> bool:
+        """Return whether a gradient was computed on parameters that a rollback has undone."""
+        return self._has_parameters and local_step is not None and local_step > self.step
+
     def was_judged(self, worker: Worker | None, sequence: int | None) -> bool:
         """Return whether a gradient is a duplicate.
 
@@ -294,7 +306,7 @@ class Round:
             InvalidArgumentError: its sequence lies below the window of its worker's marks.
         """
         is_late = self.lag_of(local_step) > self._staleness.max_lag and not self._staleness.defers
-        return is_late or self.was_judged(worker, sequence)
+        return is_late or self._is_ahead(local_step) or self.was_judged(worker, sequence)
 
     def wait_for_room(
         self, handle: Handle, contribution: Contribution, local_step: int | None, deadline: Deadline
@@ -604,6 +616,25 @@ class Round:
             self._version += 1
             self.publication.publish(step)
             return step
+
+    def bind_parameters(self, handle: Handle) -> None:
+        """Note that `Parameters` are updated from this round."""
+        with self._lock:
+            self._check_open(handle)
+            self._version += 1
+            self._has_parameters = True
+
+    def roll_back(self, handle: Handle, step: int) -> None:
+        """Drop the open round, the deferred gradients and the undelivered rounds; set a step and publish it."""
+        with self._lock:
+            self._recover()
+            self._check_open(handle)
+            dropped = self._clear(), self._undelivered
+            self._undelivered = []
+            self.set_step(handle, step)
+            self.publish(handle, step)
+            self._serve()  # what workers that have left had added is gone
+        del dropped  # outside the lock: that may run the finalizer of a lent array
 
     # Workers
 

@@ -211,6 +211,13 @@ class MemoryHandle(NamedTuple):
     name: str
     """Of the memory file: that number may be another file's by now."""
 
+    def is_valid(self) -> bool:
+        """Tell whether that process lives and still has the memory."""
+        try:
+            return _name_of(f"/proc/{self.process}/fd/{self.descriptor}") == self.name
+        except OSError:
+            return False
+
     def lost(self, reason: str | None) -> UnavailableError:
         """Return the error of who does not find it."""
         return UnavailableError(

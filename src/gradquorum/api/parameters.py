@@ -1,0 +1,295 @@
+"""`Parameters`: the tables of a group, updated where its round lives."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from typing import Any, Self
+
+from numpy.typing import NDArray
+
+from gradquorum.api.groups import AccumulatorGroup
+from gradquorum.api.internal import check_take, spec_of, target_of
+from gradquorum.core.errors import InvalidArgumentError, ParametersClosedError, no_memory
+from gradquorum.core.inputs.arguments import check_count, check_timeout
+from gradquorum.core.inputs.arrays import as_integer
+from gradquorum.core.values.norms import check_max_norm
+from gradquorum.tables import settings
+from gradquorum.tables.checkpoint import has_checkpoint
+from gradquorum.tables.optimizers import RowOptimizer
+from gradquorum.tables.view import Rows
+from gradquorum.targets.store import Reader, Store, Update
+
+
+class Parameters:
+    """A table for each member of a group, with an optimizer that steps only the rows of each merged gradient.
+
+    Workers call `lookup` and apply their gradients to the group. The chief, which made the parameters, calls `update`,
+    or gives them to `SyncReplicas` as ``update=``. With a server the tables are in shared memory, and this object
+    pickles as a handle that only reads.
+
+    From now on the group drops a gradient of a future step as stale: it was computed before a `load`.
+
+    Args:
+        group: an `AccumulatorGroup` of this process or of a server, whose members are float32 or float64 and have known
+            shapes.
+        optimizer: one of `gradquorum.optim` for all members, or a mapping with one for each.
+        init: the first values, for all members or as a mapping by member: None or left out for zeros, an array, which
+            is copied, `gradquorum.init.Uniform` or `gradquorum.init.Normal`.
+        seed: any integer. A drawn value depends only on it, the member, the id and the column.
+        max_norm: scale each merged gradient down so that its global norm is at most this.
+        checkpoint: a folder. If it holds a checkpoint, that is loaded in place of `init`.
+        checkpoint_every: save there whenever the step is a multiple of this. With None, `close` saves any changes.
+
+    Raises:
+        InvalidArgumentError: an argument is invalid, or the checkpoint is damaged or of other tables.
+        ResourceExhaustedError: the tables and the optimizer's state do not fit into memory.
+        OSError: the folder cannot be made or read.
+
+    Threads:
+        All methods may be called from any thread, `update` from one at a time. A lookup takes no lock, so it may
+        overlap an update and return rows of two steps. Under ``staleness="strict"`` a gradient of such rows is always
+        dropped; under other policies it counts as late.
+
+    Example:
+        >>> import gradquorum as gq
+        >>> group = gq.AccumulatorGroup({"emb": gq.SparseSpec("float32", (1000, 2), "MEAN_BY_COUNT")})
+        >>> params = gq.Parameters(group, gq.optim.SGD(0.5))
+        >>> rows = params.lookup({"emb": [7, 3]})
+        >>> _ = group.apply({"emb": ([7, 3], rows["emb"] - 1)}, local_step=rows.step)
+        >>> params.update(1)
+        Update(step=0, num_gradients=1, workers=())
+        >>> params.lookup({"emb": [3, 4]})["emb"]
+        array([[0.5, 0.5],
+               [0. , 0. ]], dtype=float32)
+    """
+
+    def __init__(
+        self,
+        group: AccumulatorGroup,
+        optimizer: RowOptimizer | Mapping[str, RowOptimizer],
+        *,
+        init: Any = None,
+        seed: int = 0,
+        max_norm: float | None = None,
+        checkpoint: str | os.PathLike[str] | None = None,
+        checkpoint_every: int | None = None,
+    ) -> None:
+        _check_group(group)
+        tables = settings.check_tables(spec_of(group).members)
+        optimizers, inits = settings.check_optimizers(tables, optimizer), settings.check_inits(tables, init)
+        seed = as_integer("seed", seed)
+        if max_norm is not None:
+            max_norm = check_max_norm(max_norm)
+        folder = None if checkpoint is None else settings.check_folder("checkpoint", checkpoint)
+        if checkpoint_every is not None:
+            checkpoint_every = check_count("checkpoint_every", checkpoint_every, or_none=True)
+            if folder is None:
+                raise InvalidArgumentError("checkpoint_every: expected checkpoint=, a folder, beside it; got None")
+        if folder is not None:
+            os.makedirs(folder, exist_ok=True)
+        store = Store(target_of(group), spec_of(group).options, settings.Settings(tables, optimizers, max_norm))
+        if folder is not None and has_checkpoint(folder):
+            store.restore(folder)
+        else:
+            store.initialize(inits, seed)
+        self._attach(tables, store.reader)
+        self._store: Store | None = store
+        self._group, self._maker = group, os.getpid()
+        self._folder, self._every = folder, checkpoint_every
+
+    def _attach(self, tables: dict[str, settings.TableSpec], reader: Reader) -> None:
+        """Make this a handle that only reads."""
+        self._tables = tables
+        self._reader: Reader | None = reader
+        self._store = None
+        self._maker, self._last_step = 0, 0
+
+    # Reading
+
+    def lookup(self, ids: Mapping[str, Any], *, timeout: float | None = None) -> Rows:
+        """Return copies of rows, at least as new as the last step that this process saw published.
+
+        Args:
+            ids: by member, integers of any shape, in any order and repeated or not; None for the whole member.
+            timeout: seconds, 0 or more; None for no limit. On one machine a lookup never waits.
+
+        Returns:
+            A mapping of writable arrays `[*ids.shape, *row]`. Its `step` is the oldest step that any row is from.
+
+        Raises:
+            InvalidArgumentError: a member is unknown, or an id is outside its table.
+            UnavailableError: the process that made the parameters has died.
+            ClosedError: this handle is closed, or that of their maker.
+        """
+        if not isinstance(ids, Mapping):
+            raise InvalidArgumentError(
+                f"lookup: expected a mapping of members to ids, such as {{{next(iter(self._tables))!r}: ids}}, got "
+                f"{type(ids).__name__}"
+            )
+        checked = {}
+        for name, wanted in ids.items():
+            table = settings.check_member("lookup", self._tables, name)
+            checked[name] = None if wanted is None else settings.check_ids(f"lookup: {name}", table, wanted)
+        try:
+            return self._open_reader().lookup(checked, check_timeout(timeout))
+        except MemoryError as error:
+            raise no_memory(error) from error
+
+    def export(self, name: str) -> NDArray[Any]:
+        """Return a copy of a member's whole table, `[rows, *row]`. For the maker it is all of one step.
+
+        Errors are those of `lookup`.
+        """
+        settings.check_member("export", self._tables, name)
+        return self._open_store("export").export(name) if self._is_maker else self.lookup({name: None})[name]
+
+    @property
+    def step(self) -> int:
+        """The step of the parameters: one more than that of the last round that was applied to them."""
+        return self._last_step if self._reader is None else self._reader.step
+
+    # Writing
+
+    def update(self, num_required: int, *, timeout: float | None = None) -> Update:
+        """Take a round, step every member that is in it, and publish the next step. Then every lookup sees it.
+
+        Args:
+            num_required: gradients to wait for, 1 or more.
+            timeout: seconds, 0 (do not wait) or more; None for no limit.
+
+        Returns:
+            A record with the round's `step`, `num_gradients` and `workers`.
+
+        Raises:
+            InvalidArgumentError: an argument is invalid, or this handle only reads. Nothing has changed. The same holds
+                for the errors of `AccumulatorGroup.take` and of a function given as `lr`: the round is kept.
+            OSError: the step is made and published, but its checkpoint could not be written. The old one is unchanged.
+
+        Threads:
+            Blocks. Ctrl-C interrupts the wait; from the first row that is written until the step is published, it is
+            held back, like the handlers of other signals.
+        """
+        store = self._open_store("update")
+        record = store.update(check_take(self._group, num_required, False), check_timeout(timeout))
+        if self._folder is not None and self._every is not None and (record.step + 1) % self._every == 0:
+            store.save(self._folder)
+        return record
+
+    def assign(self, name: str, ids: Any, rows: Any) -> None:
+        """Replace rows of a member, as for a warm start. The step and the optimizer's state stay.
+
+        Args:
+            name: the member.
+            ids: integers of any shape, or None for all rows. Of repeated ids the last counts.
+            rows: `[*ids.shape, *row]`, in the member's dtype.
+
+        Raises:
+            InvalidArgumentError: the arguments do not fit the table, or this handle only reads. Nothing has changed.
+        """
+        store, table = self._open_store("assign"), settings.check_member("assign", self._tables, name)
+        if ids is not None:
+            ids = settings.check_ids(f"assign: {name}", table, ids)
+        shape = table.shape if ids is None else ids.shape + table.shape[1:]
+        store.assign(name, ids, settings.check_rows(f"assign: {name}: rows", shape, table.dtype, rows))
+
+    # Checkpoints
+
+    def save(self, folder: str | os.PathLike[str]) -> None:
+        """Write rows, optimizer state and step to a folder, between two updates. It works after the group has closed.
+
+        The folder is made if necessary, and holds the old checkpoint or the new one at any moment.
+
+        Raises:
+            OSError: it could not be written. The old checkpoint is unchanged.
+            InvalidArgumentError: `folder` is not a path, or this handle only reads.
+        """
+        self._open_store("save").save(settings.check_folder("folder", folder))
+
+    def load(self, folder: str | os.PathLike[str]) -> None:
+        """Go back to a checkpoint: restore rows and optimizer state, and set and publish its step.
+
+        The group's open, deferred and undelivered rounds are discarded; workers' loops go on from the restored step.
+        Only names, shapes, dtypes and kinds of optimizer must match, so learning rates may differ.
+
+        Raises:
+            InvalidArgumentError: the checkpoint is damaged, foreign or of other tables, or this handle only reads.
+                Nothing has changed: all of it is verified first.
+            OSError: it could not be read. Nothing has changed.
+            ClosedError: the group is closed. Nothing has changed.
+        """
+        self._open_store("load").restore(settings.check_folder("folder", folder))
+
+    # Closing and pickling
+
+    def close(self) -> None:
+        """Close this handle, and if it made the parameters, all others. The group stays open. Twice does nothing.
+
+        Raises:
+            OSError: with `checkpoint` and no `checkpoint_every`, the save failed. Nothing is closed.
+        """
+        if self._is_maker and self._store is not None:
+            if self._folder is not None and self._every is None and self._store.close.alive:
+                self._store.save_changes(self._folder)
+            self._store.close()
+        self._last_step, self._reader, self._store = self.step, None, None  # the memory goes with them
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return _read_only, (type(self), self._tables, self._open_reader())
+
+    def __repr__(self) -> str:
+        shapes = {name: table.shape for name, table in self._tables.items()}
+        return f"<Parameters {shapes}: {'closed' if self._reader is None else f'step {self.step}'}>"
+
+    @property
+    def _is_maker(self) -> bool:
+        return self._maker == os.getpid()
+
+    def _open_reader(self) -> Reader:
+        reader = self._reader
+        if reader is None:
+            raise ParametersClosedError("these parameters have been closed")
+        return reader
+
+    def _open_store(self, call: str) -> Store:
+        store = self._store
+        self._open_reader()
+        if store is None or not self._is_maker:
+            raise InvalidArgumentError(
+                f"{call}: expected the Parameters that the chief made, got a handle that only reads; call it there"
+            )
+        return store
+
+
+def _read_only(kind: type[Parameters], tables: dict[str, settings.TableSpec], reader: Reader) -> Parameters:
+    handle = kind.__new__(kind)
+    handle._attach(tables, reader)
+    return handle
+
+
+def check_updates(parameters: Parameters, group: object) -> None:
+    """Refuse parameters that this process cannot update from that group."""
+    parameters._open_store("update")
+    if parameters._group is not group:
+        raise InvalidArgumentError(
+            f"update: expected Parameters of this very group, got those of {parameters._group!r}"
+        )
+
+
+def _check_group(group: Any) -> None:
+    if not isinstance(group, AccumulatorGroup):
+        raise InvalidArgumentError(
+            f"group: expected an AccumulatorGroup, got {type(group).__name__}; for one table write "
+            "AccumulatorGroup({'name': SparseSpec(dtype, shape)})"
+        )
+    if not isinstance(target_of(group).address, str | None):
+        raise InvalidArgumentError(
+            "group: expected one of this process or of a server, got one on Ray, where Parameters are not available; "
+            "keep the tables in an actor of your own, and give SyncReplicas a function as update="
+        )

@@ -1,0 +1,5 @@
+"""Initial values for `Parameters`. A drawn value depends only on the seed, the member, the id and the column."""
+
+from gradquorum.tables.initializers import Initializer, Normal, Uniform
+
+__all__ = ["Initializer", "Normal", "Uniform"]

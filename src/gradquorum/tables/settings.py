@@ -1,0 +1,123 @@
+"""Validation of the arguments of `Parameters`. Everything behind it assumes good input."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from typing import Any, NamedTuple, cast
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
+from gradquorum.core.inputs.arrays import as_index_vector, as_values
+from gradquorum.core.inputs.frameworks import is_torch
+from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
+from gradquorum.tables.initializers import Initializer
+from gradquorum.tables.optimizers import RowOptimizer
+
+
+class TableSpec(NamedTuple):
+    """The shape, `[rows, *row]`, and dtype of a member's table."""
+
+    shape: tuple[int, ...]
+    dtype: np.dtype[Any]
+
+
+class Settings(NamedTuple):
+    """The validated settings of a `Parameters`. The mappings are by member, in the group's order."""
+
+    tables: dict[str, TableSpec]
+    optimizers: dict[str, RowOptimizer]
+    max_norm: float | None
+
+
+Init = Initializer | NDArray[Any] | None
+
+
+def check_tables(members: Mapping[str, SparseSpec | DenseSpec]) -> dict[str, TableSpec]:
+    """Return the table of each member of a group."""
+    for name, member in members.items():
+        if not member.shape or None in member.shape:
+            raise InvalidArgumentError(
+                f"group: {name}: expected a shape whose sizes are all known, got {member.describe()}; give its spec "
+                "the shape of the table, (1,) for a single number"
+            )
+        if member.dtype not in (np.float32, np.float64):
+            raise InvalidDTypeError(
+                f"group: {name}: expected float32 or float64, got {member.dtype.name}; update a table of another dtype "
+                "with a function of your own"
+            )
+    return {name: TableSpec(cast("tuple[int, ...]", member.shape), member.dtype) for name, member in members.items()}
+
+
+def check_optimizers(tables: Mapping[str, TableSpec], optimizer: Any) -> dict[str, RowOptimizer]:
+    """Return the optimizer of each member, from one for all or a mapping."""
+    found = _by_member("optimizer", tables, optimizer)
+    for name, one in found.items():
+        if not isinstance(one, RowOptimizer) or type(one) is RowOptimizer:
+            raise InvalidArgumentError(
+                f"optimizer: expected one of gradquorum.optim for {name!r}, such as gq.optim.Adagrad(0.05), got {one!r}"
+            )
+    return found
+
+
+def check_inits(tables: Mapping[str, TableSpec], init: Any) -> dict[str, Init]:
+    """Return the initial values of each member, from one argument for all or a mapping."""
+    found = _by_member("init", tables, init)
+    for name, one in found.items():
+        if one is None or (isinstance(one, Initializer) and type(one) is not Initializer):
+            continue
+        if callable(one) or isinstance(one, (str, Initializer)):
+            raise InvalidArgumentError(
+                f"init: expected None, an array, gq.init.Uniform(low, high) or gq.init.Normal(mean, std) for {name!r}, "
+                f"got {one!r}"
+            )
+        found[name] = check_rows(f"init[{name!r}]", tables[name].shape, tables[name].dtype, one)
+    return found
+
+
+def _by_member(what: str, tables: Mapping[str, TableSpec], given: Any) -> dict[str, Any]:
+    if not isinstance(given, Mapping):
+        return dict.fromkeys(tables, given)
+    for name in given:
+        check_member(what, tables, name)
+    return {name: given.get(name) for name in tables}
+
+
+def check_member(what: str, tables: Mapping[str, TableSpec], name: Any) -> TableSpec:
+    """Return the table of a member."""
+    if not isinstance(name, str) or name not in tables:
+        raise InvalidArgumentError(f"{what}: expected a member of the group, one of {list(tables)}, got {name!r}")
+    return tables[name]
+
+
+def check_ids(what: str, table: TableSpec, ids: Any) -> NDArray[np.int64]:
+    """Return a private copy of ids of any shape, all of which are rows of the table."""
+    try:
+        found = as_index_vector(ids)
+    except InvalidArgumentError as error:
+        raise type(error)(f"{what}: {error}") from None
+    if found.size and found.view(np.uint64).max() >= table.shape[0]:  # as unsigned numbers, negative ones are large
+        place = np.argwhere((found < 0) | (found >= table.shape[0]))[0]
+        raise InvalidArgumentError(
+            f"{what}: expected ids from 0 to {table.shape[0] - 1}, got {found[tuple(place)]} at {place.tolist()}; map "
+            "the ids to the rows of the table, or declare more rows"
+        )
+    return found
+
+
+def check_rows(what: str, shape: tuple[int, ...], dtype: np.dtype[Any], rows: Any) -> NDArray[Any]:
+    """Return values as an array of that shape and dtype, which may be the caller's."""
+    array, _ = as_values(what, rows.detach() if is_torch(rows) else rows, dtype)
+    if array.shape != shape and not (array.shape == (0,) and shape[0] == 0):
+        raise InvalidArgumentError(f"{what}: expected values of shape {list(shape)}, got {list(array.shape)}")
+    return array.reshape(shape)
+
+
+def check_folder(what: str, folder: Any) -> str:
+    """Return the absolute path of a folder, which need not be there."""
+    path = os.fsdecode(folder) if isinstance(folder, (str, bytes, os.PathLike)) else ""
+    if not path or "\0" in path:
+        raise InvalidArgumentError(f"{what}: expected the path of a folder, got {folder!r}")
+    return os.path.abspath(path)

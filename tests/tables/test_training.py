@@ -1,0 +1,115 @@
+"""Whole trainings through `Parameters`: several workers equal one process, and a restart changes no bit."""
+
+import multiprocessing
+import pickle
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import gradquorum as gq
+from gradquorum.optim import SGD, Adagrad, RowWiseAdagrad, SparseAdam
+from tests.support import TIMEOUT
+from tests.tables import training
+
+INIT = gq.init.Normal(0, 0.3)
+
+
+@pytest.mark.parametrize(
+    "optimizer", [SGD(0.5), Adagrad(0.1), RowWiseAdagrad(0.1), SparseAdam(0.05)], ids=lambda one: one.kind
+)
+@pytest.mark.parametrize("target", ["local", "process"], indirect=True)
+def test_two_workers_equal_one_process_on_the_joined_batch(make, run_thread, optimizer):
+    alone = gq.AccumulatorGroup(training.members("float64"))
+    expected = gq.Parameters(alone, optimizer, init=INIT)
+    for step in range(training.STEPS):
+        alone.apply(training.gradient(expected, *np.hstack([training.batch(0, step), training.batch(1, step)])), step)
+        expected.update(1)
+    group = make.group(training.members("float64"), expected_workers=2, max_per_worker=1)
+    params = gq.Parameters(group, optimizer, init=INIT)
+    first = params.export("user")
+    with gq.SyncReplicas(group, 2, num_workers=2, update=params) as sync:
+        for index in range(2):
+            run_thread(training.work, sync, params, index)
+        sync.run(training.STEPS, timeout=TIMEOUT)
+    assert np.abs(params.export("user") - first).max() > 0.01
+    for name in training.members("float64"):
+        np.testing.assert_allclose(params.export(name), expected.export(name), rtol=0, atol=1e-9)
+
+
+def train(*arguments):
+    command = [sys.executable, "-m", "tests.tables.training", *map(str, arguments)]
+    done = subprocess.run(
+        command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=200, start_new_session=True
+    )
+    return done.returncode, done.stdout.splitlines(), done.stderr
+
+
+@pytest.mark.slow
+def test_training_that_is_killed_and_resumed_ends_with_the_bits_of_one_that_was_not(tmp_path):
+    code, (_, expected), errors = train(tmp_path / "whole")
+    assert (code, errors) == (0, "")
+    assert train(tmp_path / "killed", 13)[:2] == (-signal.SIGKILL, ["begins at 0"])
+    assert train(tmp_path / "killed") == (0, ["begins at 10", expected], "")
+
+
+def be_chief(pipe):
+    server = gq.Server()
+    params = gq.Parameters(server.group(training.members("float32")), SGD())
+    pipe.send_bytes(pickle.dumps(params))
+    signal.pause()
+
+
+@pytest.mark.slow
+def test_worker_of_a_dead_chief_is_told_so_and_does_not_read_frozen_rows():
+    spawn = multiprocessing.get_context("spawn")
+    ours, theirs = spawn.Pipe()
+    chief = spawn.Process(target=be_chief, args=(theirs,))
+    chief.start()
+    try:
+        assert ours.poll(TIMEOUT)
+        params = pickle.loads(ours.recv_bytes())
+        assert params.lookup({"bias": None}).step == 0
+    finally:
+        chief.kill()
+        chief.join()
+    with pytest.raises(gq.UnavailableError, match="has died; start the workers again"):
+        params.lookup({"bias": None})
+
+
+def read_in_child(params, pipe):
+    pipe.recv()
+    try:
+        pipe.send(params.export("bias").tolist())
+    except gq.ClosedError as error:
+        pipe.send(str(error))
+    params.close()
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@pytest.mark.parametrize("is_shared", [True, False])
+def test_forked_child_reads_the_present_rows_or_is_refused_and_closes_only_itself(server, is_shared):
+    group = gq.AccumulatorGroup(training.members("float32"), target=server if is_shared else None)
+    with group, gq.Parameters(group, SGD()) as params:
+        fork = multiprocessing.get_context("fork")
+        ours, theirs = fork.Pipe()
+        child = fork.Process(target=read_in_child, args=(params, theirs))
+        child.start()
+        params.assign("bias", None, [3.0])
+        ours.send(None)
+        assert ours.poll(TIMEOUT)
+        answer = ours.recv()
+        child.join()
+        assert answer == [3.0] if is_shared else "forked child" in answer
+        assert params.export("bias").tolist() == [3.0]
+
+
+@pytest.mark.ray
+def test_group_on_ray_is_refused(ray_pool):
+    with ray_pool.used(), gq.AccumulatorGroup(training.members("float32"), target="ray") as group:
+        with pytest.raises(gq.InvalidArgumentError, match="got one on Ray"):
+            gq.Parameters(group, SGD())
+        assert group.apply({}, local_step=3)
