@@ -16,6 +16,8 @@ from benchmarks.report import Options, environment, environment_line
 from gradquorum.core.engine import available_engines
 
 QUESTIONS = (
+    "step",
+    "table_size",
     "imports",
     "round",
     "flat",
@@ -28,7 +30,7 @@ QUESTIONS = (
     "shapes",
     "adapters",
 )
-"""In this order: frameworks are loaded by the last two only."""
+"""In this order: frameworks are loaded by the last two only, and by the processes of the first."""
 
 
 def parse() -> argparse.Namespace:
@@ -49,11 +51,15 @@ def parse() -> argparse.Namespace:
     parser.add_argument(
         "--write-docs",
         action="store_true",
-        help="write the figures into README.md, docs/ and benchmarks/results/ (needs all rivals and questions)",
+        help="write the figures into README.md, docs/ and benchmarks/results/ (needs all rivals)",
     )
     arguments = parser.parse_args()
-    if arguments.write_docs and (lines := ["--only was given"] * bool(arguments.only) + docs.missing()):
-        parser.error(f"--write-docs needs a run of everything: {'; '.join(lines)}. Try: {docs.COMMAND}")
+    is_whole = not arguments.only or set(arguments.only) == set(docs.STEP_QUESTIONS)
+    if arguments.write_docs and (lines := ["--only was given"] * (not is_whole) + docs.missing()):
+        parser.error(
+            f"--write-docs needs a run of everything, or --only {' '.join(docs.STEP_QUESTIONS)}: {'; '.join(lines)}. "
+            f"Try: {docs.COMMAND}"
+        )
     return arguments
 
 

@@ -8,14 +8,18 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks import plot, rivals
+from benchmarks.bench_step import RATIOS
 from benchmarks.report import Figure, environment_line, figures_table
 
 ROOT = Path(__file__).parents[1]
-LATEST, PICTURE = "benchmarks/results/latest.json", "docs/shapes.svg"
+STEPS, ROUNDS = "benchmarks/results/steps.json", "benchmarks/results/rounds.json"
+STEP_QUESTIONS = ("step", "table_size")
+"""Their results are kept in `STEPS`, and can be renewed alone. Those of all others are in `ROUNDS`."""
 BEGIN, END = "<!-- figures of make bench: begin -->", "<!-- figures of make bench: end -->"
-HEADLINE_SHAPES = ("small", "mid", "large", "many")
-HEADLINE_COLUMNS = ("TF op / ours", "best other / ours")
+HEADLINE_ROWS = tuple(RATIOS)[:4]
 SECTIONS = {
+    "Whole steps": ("step",),
+    "The size of the table": ("table_size",),
     "Whole rounds": ("shapes",),
     "Whole rounds, if the rivals keep their freed memory": ("kept_memory",),
     "One process": ("imports", "round", "flat", "memory", "parallel", "density"),
@@ -32,6 +36,8 @@ def missing() -> list[str]:
     lines = rivals.missing()
     if importlib.util.find_spec("matplotlib") is None:
         lines.append("matplotlib is not installed")
+    if importlib.util.find_spec("fbgemm_gpu") is None:
+        lines.append("fbgemm-gpu-cpu is not installed")
     return lines
 
 
@@ -52,44 +58,72 @@ def summary(result: dict[str, Any]) -> str:
     parts = []
     for heading, questions in SECTIONS.items():
         if figures := _figures(result, *questions):
-            parts.append(f"### {heading}\n\n{figures_table(figures)}")
+            parts.append(
+                f"### {heading}\n\n{figures_table(figures, 'our speed against' if 'step' in questions else 'shape')}"
+            )
             if "shapes" in questions:
                 parts.append(_best_others(result))
     return "\n".join(parts)
 
 
-def pages(result: dict[str, Any]) -> dict[str, str]:
-    """Return, by path, the text of each page with the figures of a run in it."""
-    env = result["environment"]
-    source = f"{'Quick run' if result['quick'] else 'Run'} of {env['date'][:10]}: {environment_line(env)}."
-    headlines = [f for f in _figures(result, "shapes") if f.case in HEADLINE_SHAPES and f.what in HEADLINE_COLUMNS]
+def stored() -> dict[str, Any]:
+    """Return the runs that the pages show, by path."""
+    return {path: json.loads((ROOT / path).read_text()) for path in (STEPS, ROUNDS) if (ROOT / path).exists()}
+
+
+def pages(runs: dict[str, Any]) -> dict[str, str]:
+    """Return, by path, the text of each page with the figures of the runs in it."""
+    steps, rounds = runs[STEPS], runs[ROUNDS]
+    env, headlines = steps["environment"], [f for f in _figures(steps, "step") if f.case in HEADLINE_ROWS]
+    medians = [Figure(figure.what, figure.median, None, figure.case) for figure in headlines]
     machine = f"{env['cpu']}, {env['num_cpus']} cores; [versions, method and all figures](docs/benchmarks.md)."
+    parts = [
+        f"{_source(steps)}\n\n![A step by phase](steps.svg)\n\n{summary(steps)}",
+        "![Loss against time](losses.svg)\n",
+        f"{_source(rounds)}\n\n![How many times longer others take](shapes.svg)\n\n{summary(rounds)}",
+    ]
     figures = {
-        "README.md": f"{figures_table(headlines)}\n{machine}",
-        "docs/benchmarks.md": f"{source}\n\n![How many times longer others take](shapes.svg)\n\n{summary(result)}",
+        "README.md": f"![A step by phase](docs/steps.svg)\n\n{figures_table(medians, 'our speed against')}\n{machine}",
+        "docs/benchmarks.md": "\n".join(parts),
     }
     return {path: replace_between_marks((ROOT / path).read_text(), new, path) for path, new in figures.items()}
 
 
 def write(result: dict[str, Any]) -> list[str]:
-    """Write the pages, the picture and the result itself. Return the paths."""
-    files = pages(result) | {LATEST: json.dumps(result, indent=1) + "\n"}
+    """Store a run in place of the earlier one of its questions; write the pages and pictures. Return the paths."""
+    runs = stored()
+    for path in (STEPS, ROUNDS):
+        if asked := [name for name in result["questions"] if (name in STEP_QUESTIONS) == (path == STEPS)]:
+            runs[path] = result | {key: {name: result[key][name] for name in asked} for key in ("figures", "questions")}
+    files = pages(runs) | {path: json.dumps(run, indent=1) + "\n" for path, run in runs.items()}
     for path, text in files.items():
         (ROOT / path).write_text(text)
-    plot.draw(_shapes(result), str(ROOT / PICTURE))
-    return [*files, PICTURE]
+    comparisons = _data(runs[STEPS], "step")
+    pictures = {
+        "docs/steps.svg": (plot.draw_steps, comparisons),
+        "docs/losses.svg": (plot.draw_losses, comparisons),
+        "docs/shapes.svg": (plot.draw, _data(runs[ROUNDS], "shapes")),
+    }
+    for path, (draw, data) in pictures.items():
+        draw(data, str(ROOT / path))
+    return [*files, *pictures]
+
+
+def _source(result: dict[str, Any]) -> str:
+    env = result["environment"]
+    return f"{'Quick run' if result['quick'] else 'Run'} of {env['date'][:10]}: {environment_line(env)}."
 
 
 def _figures(result: dict[str, Any], *questions: str) -> list[Figure]:
     return [Figure(**figure) for question in questions for figure in result["figures"].get(question, [])]
 
 
-def _shapes(result: dict[str, Any]) -> dict[str, Any]:
-    return {name: data for name, data in result["questions"]["shapes"].items() if name != "title"}
+def _data(result: dict[str, Any], question: str) -> dict[str, Any]:
+    return {name: data for name, data in result["questions"][question].items() if name != "title"}
 
 
 def _best_others(result: dict[str, Any]) -> str:
     by_rival: dict[str, list[str]] = {}
-    for name, data in _shapes(result).items():
+    for name, data in _data(result, "shapes").items():
         by_rival.setdefault(data["best_other"], []).append(name)
     return "Best other: " + "; ".join(f"{rival} on {', '.join(names)}" for rival, names in by_rival.items()) + ".\n"

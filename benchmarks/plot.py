@@ -1,20 +1,76 @@
-"""The picture of the shapes: how many times longer the others take than we do."""
+"""The pictures: whole steps by phase, their loss against time, and the shapes."""
 
 from __future__ import annotations
 
 from typing import Any
 
+import numpy as np
+
+from benchmarks.step.names import OURS, OURS_ALONE, PARAMETERS
+
+STEP_PANELS = ("towers, Adagrad", "dlrm, Adagrad")
+_PHASE_COLORS = {"gradient": "#b0b7c3", "optimizer": "#e8833a", "apply, merge, wake-up": "#2f6fde"}
+
+
+def _pyplot() -> Any:
+    import matplotlib
+
+    matplotlib.use("Agg")
+    matplotlib.rcParams["svg.hashsalt"] = "gradquorum"  # the same file for the same figures
+    matplotlib.rcParams["svg.fonttype"] = "none"
+    from matplotlib import pyplot
+
+    return pyplot
+
+
+def _save(figure: Any, path: str) -> str:
+    figure.savefig(path, metadata={"Date": None} if path.endswith(".svg") else None)
+    return f"drawn: {path}"
+
+
+def draw_steps(comparisons: dict[str, Any], path: str) -> str:
+    """Draw each system's step, split into its phases."""
+    figure, panels = _pyplot().subplots(1, 2, figsize=(10, 3.3), layout="constrained", sharey=True)
+    order = sorted(comparisons[STEP_PANELS[0]], key=lambda name: -comparisons[STEP_PANELS[0]][name]["step"])
+    for axes, title in zip(panels, STEP_PANELS, strict=True):
+        systems, left = [comparisons[title][name] for name in order], np.zeros(len(order))
+        totals = np.array([1e3 * one["step"] for one in systems])
+        shares = [
+            {phase: time / sum(one["phases"].values()) for phase, time in one["phases"].items()} for one in systems
+        ]
+        for phase, color in _PHASE_COLORS.items():
+            widths = totals * [sum(share.get(part, 0) for part in phase.split(", ")) for share in shares]
+            bars = axes.barh(order, widths, left=left, color=color, label=phase)
+            left += widths
+        axes.bar_label(bars, [f"{total:.0f}" for total in totals], padding=3)
+        axes.set(title=title, xlabel="ms a step", xlim=(0, 1.1 * totals.max()))
+        axes.spines[["top", "right"]].set_visible(False)
+    for label in panels[0].get_yticklabels():
+        label.set_fontweight("bold" if label.get_text() in (OURS, PARAMETERS, OURS_ALONE) else "normal")
+    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside lower center", ncols=3, frameon=False)
+    return _save(figure, path)
+
+
+def draw_losses(comparisons: dict[str, Any], path: str) -> str:
+    """Draw the loss of each system's steps against the time that they take."""
+    titles = [title for title in comparisons if "stragglers" not in title]
+    figure, panels = _pyplot().subplots(1, len(titles), figsize=(12, 3.6), layout="constrained")
+    colors = {name: f"C{i}" for i, name in enumerate(comparisons[titles[0]])}
+    for axes, title in zip(panels, titles, strict=True):
+        for name, one in comparisons[title].items():
+            axes.plot(one["step"] * np.arange(len(one["losses"])), one["losses"], color=colors[name], label=name)
+        axes.set(title=title, xlabel="seconds")
+    panels[0].set_ylabel("loss on unseen batches")
+    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside lower center", ncols=4, frameon=False)
+    return _save(figure, path)
+
 
 def draw(shapes: dict[str, Any], path: str) -> str:
     """Draw the ratios to ours, copying, and return a line that says what was done."""
     try:
-        import matplotlib
+        pyplot = _pyplot()
     except ModuleNotFoundError:
         return f"{path} was not drawn: matplotlib is not installed"
-    matplotlib.use("Agg")
-    matplotlib.rcParams["svg.hashsalt"] = "gradquorum"  # the same file for the same figures
-    from matplotlib import pyplot
-
     names = list(next(iter(shapes.values()))["times_ours_copying"])
     figure, axes = pyplot.subplots(figsize=(10, 4.5), layout="constrained")
     width = 0.8 / len(names)
@@ -27,5 +83,4 @@ def draw(shapes: dict[str, Any], path: str) -> str:
     axes.set_ylabel("time / gradquorum's")
     axes.set_title("Apply all gradients of a round, take once")
     figure.legend(loc="outside lower center", ncols=len(names), fontsize="small", frameon=False)
-    figure.savefig(path, metadata={"Date": None} if path.endswith(".svg") else None)
-    return f"drawn: {path}"
+    return _save(figure, path)

@@ -76,19 +76,19 @@ def table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     return "\n".join([line(headers), rule, *map(line, rows)]) + "\n"
 
 
-def figures_table(figures: Sequence[Figure]) -> str:
+def figures_table(figures: Sequence[Figure], corner: str = "shape") -> str:
     """Return a row for each figure or, if they have cases, for each case."""
     if not figures[0].case:
         return table(["what", "median (quartiles)"], [[figure.what, figure.cell()] for figure in figures])
     cells = {(figure.case, figure.what): figure.cell() for figure in figures}
     cases, columns = (list(dict.fromkeys(names)) for names in zip(*cells, strict=True))
-    return table(["shape", *columns], [[case, *(cells[case, what] for what in columns)] for case in cases])
+    return table([corner, *columns], [[case, *(cells.get((case, what), "") for what in columns)] for case in cases])
 
 
 def environment(engines: Sequence[str]) -> dict[str, Any]:
     """Return where and with what the figures were taken."""
     versions = {"python": platform.python_version()}
-    for package in ("gradquorum", "numpy", "scipy", "torch", "tensorflow", "tensorflow_cpu", "ray"):
+    for package in ("gradquorum", "numpy", "scipy", "torch", "tensorflow", "tensorflow_cpu", "ray", "fbgemm-gpu-cpu"):
         try:
             versions[package] = importlib.metadata.version(package)
         except importlib.metadata.PackageNotFoundError:

@@ -14,7 +14,7 @@ DOCS = ROOT / "docs"
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "CHANGELOG.md", *sorted(DOCS.glob("*.md"))]
 
 
-@pytest.mark.parametrize("name", ["staleness.md", "checkpoints.md"])
+@pytest.mark.parametrize("name", ["staleness.md", "checkpoints.md", "parameters.md"])
 def test_examples_print_what_the_page_says(name):
     if name == "checkpoints.md":
         pytest.importorskip("safetensors")
@@ -26,7 +26,7 @@ def test_examples_print_what_the_page_says(name):
 def test_overview_names_everything_public():
     words = set(re.findall(r"\w+", (DOCS / "api.md").read_text()))
     names = {name for name in gq.__all__ if not name.startswith("_")}
-    for kind in (gq.SparseConditionalAccumulator, gq.AccumulatorGroup, gq.SyncReplicas, gq.ApplyReceipt):
+    for kind in (gq.SparseConditionalAccumulator, gq.AccumulatorGroup, gq.Parameters, gq.SyncReplicas, gq.ApplyReceipt):
         names |= {name for name in dir(kind) if not name.startswith("_")}
     names |= {status.name for status in gq.ApplyStatus}
     missing = names - words

@@ -110,9 +110,11 @@ def test_summary_expect_a_section_for_every_question():
 
 
 def test_pages_expect_the_figures_of_the_latest_run():
-    latest = json.loads((docs.ROOT / docs.LATEST).read_text())
-    assert all(latest["figures"][question] for question in QUESTIONS)
-    pages = docs.pages(latest)
+    runs = docs.stored()
+    assert sorted(name for run in runs.values() for name, figures in run["figures"].items() if figures) == sorted(
+        QUESTIONS
+    )
+    pages = docs.pages(runs)
     assert pages == {path: (docs.ROOT / path).read_text() for path in ("README.md", "docs/benchmarks.md")}
 
 

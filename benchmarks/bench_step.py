@@ -1,0 +1,88 @@
+"""Whole training steps beside DistributedDataParallel, Hogwild, one process and FBGEMM."""
+
+from __future__ import annotations
+
+import importlib.util
+import itertools
+import json
+import statistics
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from benchmarks.measure import digits
+from benchmarks.report import Figure, Options, Report, figures_table, table
+from benchmarks.step.names import ALONE, DDP, FBGEMM, HOGWILD, OURS, OURS_ALONE, OURS_WAITING, PARAMETERS
+
+MODELS, OPTIMIZERS = ("towers", "dlrm"), {"adagrad": "Adagrad", "adam": "Adam"}
+RATIOS = {
+    "two workers: DistributedDataParallel": (OURS, DDP),
+    "two workers: Hogwild": (OURS, HOGWILD),
+    "two workers: one process with FBGEMM": (OURS, FBGEMM),
+    "one process, one import changed: `torch.optim`": (OURS_ALONE, ALONE),
+    "`gq.Parameters`: DistributedDataParallel": (PARAMETERS, DDP),
+    "`gq.Parameters`: Hogwild": (PARAMETERS, HOGWILD),
+    "`gq.Parameters`: one process with FBGEMM": (PARAMETERS, FBGEMM),
+}
+RATIOS_WITH_STRAGGLERS = {
+    "stragglers, two of three: DistributedDataParallel": (OURS, DDP),
+    "stragglers, two of three: Hogwild": (OURS, HOGWILD),
+    "stragglers, two of three: ours waiting for all": (OURS, OURS_WAITING),
+}
+"""The rows of the summary, each with the system whose speed it divides by that of the other."""
+_LAST_STEPS = 5
+"""The final loss is the mean of so many steps."""
+
+Blocks = dict[str, list[dict[str, Any]]]
+
+
+def run(options: Options) -> Report:
+    report = Report("Whole training steps")
+    if importlib.util.find_spec("torch") is None:
+        report.text.append("left out: the models need PyTorch; make bench RIVALS=1 installs it\n")
+    else:
+        cases = [*itertools.product(MODELS, OPTIMIZERS, [False]), *itertools.product(MODELS, ["adagrad"], [True])]
+        for model, optimizer, stragglers in cases:
+            blocks = compare(model, optimizer, *["--stragglers"] * stragglers, *["--blocks=1"] * options.quick)
+            column = f"{model}, {OPTIMIZERS[optimizer]}"
+            title = column + ", stragglers" * stragglers
+            report.data[title] = {name: _medians(runs) for name, runs in blocks.items()}
+            report.text += [f"{title}:\n", phases_table(report.data[title])]
+            report.figures += figures_of(column, blocks, RATIOS_WITH_STRAGGLERS if stragglers else RATIOS)
+        report.text.append(figures_table(report.figures, "our speed against"))
+    return report
+
+
+def compare(*arguments: str) -> Blocks:
+    command = [sys.executable, "-m", "benchmarks.step", *arguments]
+    done = subprocess.run(command, cwd=Path(__file__).parents[1], stdout=subprocess.PIPE, text=True, check=True)
+    return json.loads(done.stdout.splitlines()[-1])
+
+
+def figures_of(column: str, blocks: Blocks, rows: dict[str, tuple[str, str]]) -> list[Figure]:
+    """Return the ratios of gradients used per second, each taken between blocks of the same turn."""
+    rates = {name: np.array([run["gradients"] / run["step"] for run in runs]) for name, runs in blocks.items()}
+    return [Figure.of(column, list(rates[a] / rates[b]), row) for row, (a, b) in rows.items() if {a, b} <= {*rates}]
+
+
+def _medians(runs: list[dict[str, Any]]) -> dict[str, Any]:
+    return {
+        "step": statistics.median(run["step"] for run in runs),
+        "gradients": statistics.median(run["gradients"] for run in runs),
+        "phases": {name: statistics.median(run["phases"][name] for run in runs) for name in runs[0]["phases"]},
+        "losses": np.median([run["losses"] for run in runs], 0).round(5).tolist(),
+    }
+
+
+def phases_table(systems: dict[str, Any]) -> str:
+    """Return each system's step by phase, and its loss after the block's steps and after the time that ours takes."""
+    budget, rows = systems[OURS]["step"] * len(systems[OURS]["losses"]), []
+    for name, one in systems.items():
+        in_time = one["losses"][: max(1, round(budget / one["step"]))]
+        phases = ", ".join(f"{phase} {seconds * 1e3:.1f}" for phase, seconds in one["phases"].items())
+        losses = (f"{np.mean(losses[-_LAST_STEPS:]):.4f}" for losses in (one["losses"], in_time))
+        rows.append([name, digits(one["step"] * 1e3), phases, *losses])
+    return table(["system", "ms a step", "phases, ms", "loss, same steps", "loss, same time"], rows)

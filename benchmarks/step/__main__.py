@@ -1,0 +1,40 @@
+"""One comparison, in a process of its own: the systems take turns in blocks of steps. Prints the blocks as JSON."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import warnings
+
+from benchmarks.step.chief import Chief
+from benchmarks.step.models import MODELS
+from benchmarks.step.setup import OPTIMIZERS, WARM_UP, Comparison
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.step", description=__doc__)
+    parser.add_argument("model", choices=MODELS)
+    parser.add_argument("optimizer", choices=OPTIMIZERS)
+    parser.add_argument(
+        "--stragglers", action="store_true", help="three workers; one gradient in ten takes 100 ms longer"
+    )
+    parser.add_argument("--rows", type=int, help="of each table, in place of the model's own number")
+    parser.add_argument("--steps", type=int, default=20, help="timed ones in a block")
+    parser.add_argument("--blocks", type=int, default=5, help="timed ones of each system")
+    parser.add_argument("--systems", nargs="+", metavar="NAME", help="only these")
+    given = parser.parse_args()
+    warnings.filterwarnings("ignore", "Sparse invariant checks")
+    num_rows = given.rows or MODELS[given.model].NUM_ROWS
+    comparison = Comparison(given.model, given.optimizer, given.stragglers, num_rows, WARM_UP + given.steps)
+    with contextlib.ExitStack() as stack:
+        systems = Chief(comparison, stack).systems()
+        blocks = {name: [] for name in given.systems or systems}
+        for block in range(1 + given.blocks):
+            for name, results in blocks.items():
+                results.append(systems[name](block))
+    print(json.dumps({name: results[1:] for name, results in blocks.items()}))  # the first has warmed up
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,10 @@
+"""The names of the systems. Ours wait for two gradients, also among three workers."""
+
+OURS = "gradquorum"
+PARAMETERS = "gq.Parameters"
+OURS_WAITING = "gradquorum, waiting for all"
+OURS_ALONE = "one process, our optimizer"
+DDP = "DistributedDataParallel"
+HOGWILD = "Hogwild"
+ALONE = "one process"
+FBGEMM = "one process, FBGEMM"

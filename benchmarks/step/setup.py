@@ -1,0 +1,94 @@
+"""What all systems of one comparison share: its settings, its batches, and the way back to the first step."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from benchmarks.step.models import MODELS, Batch, Model
+
+WARM_UP = 3
+"""Steps at the beginning of a block that are not timed."""
+OPTIMIZERS = ("adagrad", "adam")
+_LEARNING_RATES = {"towers": {"adagrad": 0.02, "adam": 0.005}, "dlrm": {"adagrad": 0.003, "adam": 0.001}}
+_DELAY_SECONDS = 0.1
+
+
+@dataclass(frozen=True)
+class Comparison:
+    model: str
+    optimizer: str
+    stragglers: bool
+    num_rows: int
+    num_steps: int
+    """In a block, with those that warm up."""
+
+    @property
+    def num_workers(self) -> int:
+        return 3 if self.stragglers else 2
+
+    @property
+    def lr(self) -> float:
+        return _LEARNING_RATES[self.model][self.optimizer]
+
+    def batches(self, worker: int) -> list[Batch]:
+        """Return a worker's batch for each step. None repeats, so the training loss is one on unseen examples."""
+        rng = np.random.default_rng(worker)
+        return [MODELS[self.model].batch(rng, self.num_rows) for _ in range(self.num_steps)]
+
+    def joined_batches(self) -> list[Batch]:
+        return [Batch.joined(step) for step in zip(*map(self.batches, range(self.num_workers)), strict=True)]
+
+    def delays(self, worker: int, block: int) -> list[float]:
+        """Return how much longer each of a worker's gradients takes: one in ten, the same in all systems."""
+        rng = np.random.default_rng([worker, block])
+        late = np.concatenate([rng.permutation(10) == 0 for _ in range(self.num_steps // 10 + 1)])
+        return [0.0] * WARM_UP + list(late * _DELAY_SECONDS * self.stragglers)
+
+    def torch_optimizers(self, model: Model) -> list[Any]:
+        """Return PyTorch's optimizers for a model, with their state made."""
+        lr, dense = self.lr, list(model.dense_parameters().values())
+        if self.optimizer == "adagrad":
+            return [torch.optim.Adagrad(model.parameters(), lr)]
+        optimizers = [torch.optim.SparseAdam(model.tables.parameters(), lr)]
+        optimizers += [torch.optim.Adam(dense, lr)] if dense else []
+        (0 * model(self.batches(0)[0])).backward()
+        step_all(optimizers)
+        return optimizers
+
+
+def step_all(optimizers: Iterable[Any]) -> None:
+    for optimizer in optimizers:
+        optimizer.step()
+        optimizer.zero_grad()
+
+
+def states_of(optimizers: Iterable[Any]) -> dict[Tensor, dict[str, Any]]:
+    return {parameter: state for optimizer in optimizers for parameter, state in optimizer.state.items()}
+
+
+class Start:
+    """The first values of all that the batches touch, so that every block of every system is the same training."""
+
+    def __init__(self, model: Model, batches: Sequence[Batch]) -> None:
+        touched = (torch.cat(ids).unique() for ids in zip(*(batch.ids for batch in batches), strict=True))
+        self._rows = {f"tables.{i}.weight": ids for i, ids in enumerate(touched)}
+        self._values = {name: one.data[self._rows.get(name, ...)].clone() for name, one in model.named_parameters()}
+
+    def restore(self, name: str, values: Tensor, state: Iterable[Tensor]) -> None:
+        rows = self._rows.get(name, ...)
+        values.data[rows] = self._values[name]
+        for tensor in state:
+            tensor[rows] = 0
+
+    def restore_model(self, model: Model, optimizers: Iterable[Any]) -> None:
+        states = states_of(optimizers)
+        for name, parameter in model.named_parameters():
+            state = states[parameter]
+            self.restore(name, parameter, [tensor for key, tensor in state.items() if key != "step"])
+            state["step"] *= 0

@@ -1,0 +1,137 @@
+"""A worker process. The chief calls its methods through a pipe; each runs one block and returns its steps."""
+
+from __future__ import annotations
+
+import copy
+import time
+import warnings
+from collections.abc import Callable, Iterator
+from time import perf_counter  # on Linux the same clock in all processes
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed
+
+import gradquorum as gq
+from benchmarks.step.models import Batch, Model, offsets_of
+from benchmarks.step.setup import WARM_UP, Comparison, Start, states_of, step_all
+
+
+class Step(NamedTuple):
+    """The moments of one step in one process, and its loss."""
+
+    began: float
+    computed: float
+    ended: float
+    loss: float
+
+
+def train_alone(
+    model: Callable[[Batch], Any],
+    optimizers: list[Any],
+    batches: list[Batch],
+    delays: list[float],
+    meet: Callable[[], Any],
+) -> list[Step]:
+    """Run the plain loop of PyTorch. `meet` is called when the warm-up is over."""
+    steps = []
+    for number, (batch, delay) in enumerate(zip(batches, delays, strict=False)):
+        if number == WARM_UP:
+            meet()
+        began = perf_counter()
+        loss = _backward(model(batch), delay)
+        computed = perf_counter()
+        step_all(optimizers)
+        steps.append(Step(began, computed, perf_counter(), loss))
+    return steps
+
+
+def _backward(loss: Any, delay: float) -> float:
+    if delay:
+        time.sleep(delay)
+    loss.backward()
+    return loss.item()
+
+
+class Worker:
+    def __init__(
+        self, comparison: Comparison, index: int, model: Model, optimizers: list[Any], start: Start, rendezvous: str
+    ) -> None:
+        self._comparison, self._index, self._start = comparison, index, start
+        self._model, self._optimizers = model, optimizers  # in shared memory
+        self._batches = comparison.batches(index)
+        self._handles: dict[str, Any] = {}
+        for state in states_of(optimizers).values():  # or the first blocks would pay for mapping their pages
+            for tensor in filter(torch.is_tensor, state.values()):
+                tensor.mul_(1)
+        torch.distributed.init_process_group("gloo", rendezvous, rank=index, world_size=comparison.num_workers)
+        self._own = copy.deepcopy(model)
+        self._own_optimizers = comparison.torch_optimizers(self._own)
+        self._replica = torch.nn.parallel.DistributedDataParallel(self._own, init_sync=False)
+        self._head = copy.deepcopy(model, {id(model.tables): None})
+
+    def join(self, name: str, sync: gq.SyncReplicas, params: gq.Parameters | None) -> None:
+        self._handles[name] = sync.worker(self._index), params
+
+    def all_reduce(self, block: int) -> list[Step]:
+        self._start.restore_model(self._own, self._own_optimizers)
+        delays = self._comparison.delays(self._index, block)
+        return train_alone(self._replica, self._own_optimizers, self._batches, delays, torch.distributed.barrier)
+
+    def hogwild(self, block: int) -> list[Step]:
+        for state in states_of(self._optimizers).values():
+            state["step"] *= 0 if isinstance(state["step"], int) else 1  # the chief has reset those that are shared
+        delays = self._comparison.delays(self._index, block)
+        return train_alone(self._model, self._optimizers, self._batches, delays, torch.distributed.barrier)
+
+    def quorum(self, name: str, block: int, first_step: int) -> dict[int, Step]:
+        """Return the steps whose gradients were accepted, by their number in the block."""
+        (handle, params), steps = self._handles[name], {}
+        delays = iter(self._comparison.delays(self._index, block))
+        for step in handle:
+            if step - first_step >= len(self._batches):
+                return steps
+            began, batch = perf_counter(), self._batches[step - first_step]
+            if params is None:
+                loss = _backward(self._model(batch), next(delays))
+                computed = perf_counter()
+                receipt = gq.torch.apply_grad(handle, dict(self._model.named_parameters()))
+                self._model.zero_grad()
+            else:
+                loss, gradient = self._gradient_of_rows(params, batch, delays)
+                computed = perf_counter()
+                receipt = handle.apply(gradient)
+            if receipt:
+                steps[step - first_step] = Step(began, computed, perf_counter(), loss)
+        raise RuntimeError("the training was closed during a block")
+
+    def _gradient_of_rows(self, params: gq.Parameters, batch: Batch, delays: Iterator[float]) -> tuple[float, Any]:
+        """Look the rows up, sum each bag, and give each id the gradient of its bag."""
+        dense = self._head.dense_parameters()
+        ids = {f"tables.{i}.weight": one for i, one in enumerate(batch.ids)}
+        rows = {name: torch.from_numpy(one) for name, one in params.lookup(ids | dict.fromkeys(dense)).items()}
+        for name, parameter in dense.items():
+            parameter.data, parameter.grad = rows[name], None
+        vectors = [
+            _sum_bags(rows[name], lengths).requires_grad_() for name, lengths in zip(ids, batch.lengths, strict=True)
+        ]
+        loss = _backward(self._head.head(batch, vectors), next(delays))
+        gradient = {name: parameter.grad for name, parameter in dense.items()}
+        for (name, one), vector, lengths in zip(ids.items(), vectors, batch.lengths, strict=True):
+            gradient[name] = one, vector.grad if len(one) == len(lengths) else vector.grad.repeat_interleave(lengths, 0)
+        return loss, gradient
+
+
+def _sum_bags(rows: torch.Tensor, lengths: torch.Tensor) -> torch.Tensor:
+    if len(rows) == len(lengths):  # no bag is empty, so each has one id
+        return rows
+    return torch.nn.functional.embedding_bag(torch.arange(len(rows)), rows, offsets_of(lengths), mode="sum")
+
+
+def serve(pipe: Any, *arguments: Any) -> None:
+    torch.set_num_threads(1)
+    warnings.filterwarnings("ignore", "Sparse invariant checks")
+    worker = Worker(*arguments)
+    for method, *rest in iter(pipe.recv, None):
+        pipe.send(getattr(worker, method)(*rest))
+    torch.distributed.destroy_process_group()

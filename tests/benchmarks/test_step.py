@@ -1,0 +1,27 @@
+"""The benchmark of whole steps compares like with like."""
+
+import numpy as np
+import pytest
+
+from benchmarks import bench_step
+from benchmarks.step import names
+
+
+def test_speed_is_gradients_used_per_second_between_blocks_of_one_turn():
+    blocks = {
+        names.OURS: [{"step": step, "gradients": 2} for step in (1.0, 2.0, 4.0)],
+        names.DDP: [{"step": step, "gradients": 3} for step in (3.0, 12.0, 36.0)],
+    }
+    (figure,) = bench_step.figures_of("towers", blocks, bench_step.RATIOS)
+    assert (figure.case, figure.cell()) == ("two workers: DistributedDataParallel", "4.00 (3.00-5.00)")
+
+
+@pytest.mark.frameworks
+def test_all_synchronous_systems_make_the_same_training_in_every_block():
+    blocks = bench_step.compare("towers", "adagrad", "--rows=3000", "--steps=2", "--blocks=2")
+    assert blocks.keys() >= {names.OURS, names.PARAMETERS, names.DDP, names.HOGWILD, names.ALONE, names.OURS_ALONE}
+    expected = blocks[names.ALONE][0]["losses"]
+    assert expected[-1] < expected[0] - 0.01
+    for name in blocks.keys() - {names.HOGWILD}:
+        for block in blocks[name]:
+            np.testing.assert_allclose(block["losses"], expected, atol=1e-3, err_msg=name)
