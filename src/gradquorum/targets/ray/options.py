@@ -84,4 +84,5 @@ class Target:
             setattr(self, name, value)
 
     def __repr__(self) -> str:
-        return f"Target({', '.join(f'{name}={getattr(self, name)!r}' for name in self.__slots__)})"
+        shown = [name for name in self.__slots__ if name != "start_timeout" or self.start_timeout != _START_SECONDS]
+        return f"Target({', '.join(f'{name}={getattr(self, name)!r}' for name in shown)})"
