@@ -131,6 +131,15 @@ def test_files_hold_the_same_bits_and_marks_after_every_reply(folder, name, seed
             assert content_of(stored, lambda: samples.make(name)) == content_of(live, lambda: samples.make(name))
 
 
+def test_worker_that_comes_back_with_a_retry_is_saved_as_live(folder):
+    with serving(folder, every=0) as server:
+        acc = gq.ConditionalAccumulator("float32", (64, 64), "emb", target=server.address)
+        acc.apply_grad(ROWS, worker=0, sequence=0)
+        acc.worker(0).leave()
+        assert acc.apply_grad(ROWS, worker=0, sequence=0).status is gq.ApplyStatus.DUPLICATE
+        assert header_of(read_checkpoint(folder / "emb.safetensors")).members == [(0, True)]
+
+
 @pytest.mark.parametrize("num_unsaved", [1, 2, 3])
 def test_gradients_that_were_merged_before_they_were_saved_count_once(folder, num_unsaved):
     with serving(folder, every=0) as server:

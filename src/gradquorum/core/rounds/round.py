@@ -207,6 +207,7 @@ class Round:
                     marks = self._marks.get(worker, NO_MARKS)
                     first = marks.status_of(sequence)
                     if first is not None:
+                        self._version += 1  # the worker may have left, and is back
                         self._membership.join(worker, self._open, self._deferred)
                         count = log.num_gradients
                         receipt = ApplyReceipt(ApplyStatus.DUPLICATE, step, self.lag_of(local_step), count, first)
