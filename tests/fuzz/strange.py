@@ -1,6 +1,7 @@
 """Strange arguments for every function of the native module, and objects used as they are not meant to be."""
 
 import copy
+import functools
 import pickle
 import warnings
 
@@ -19,9 +20,16 @@ def _bare(made):
         return made.__new__(made)
 
 
-def _update_rows(*arguments):
-    _native.update_rows(*arguments)
-    return True
+def _on_table(function, *arguments):
+    """Call a kernel of tables. These alone may raise IndexError, and only for the reason that they document."""
+    try:
+        return [function(*arguments)]
+    except IndexError as error:
+        check(str(error) == "an id is outside the table", "a foreign IndexError", error)
+        raise ValueError from error
+
+
+_gather_rows, _update_rows = (functools.partial(_on_table, one) for one in (_native.gather_rows, _native.update_rows))
 
 
 def every(fuzz):
@@ -36,7 +44,7 @@ def every(fuzz):
         (sparse.merge, [[row], (2,), 1]), (dense.merge, [[value], (3, 2), 1]),
         (sparse.compact, [[row]]), (dense.compact, [[value]]),
         (sparse.distinct_bytes, [[row]]), (dense.distinct_bytes, [[value]]),
-        (sparse.merge, [[row, row], (2,), 1]), (_native.gather_rows, [rows, ids, 1]),
+        (sparse.merge, [[row, row], (2,), 1]), (_gather_rows, [rows, ids, 1]),
         (_update_rows, ["adagrad", 0.1, 0.1, 1.0, 0.0, 0.0, rows.copy(), (rows.copy(),), ids, rows, 1]),
     ]  # fmt: skip
     for function, right in calls:
