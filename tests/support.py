@@ -368,7 +368,7 @@ class GatedMerges:
 
     def __init__(self, engine, kind="sparse"):
         self._owner = reducer_class(engine, kind)
-        self._merge = self._owner.merge
+        self._merge = self._original = self._owner.merge  # a test may replace the first
         self.begun = threading.Event()
         self.gate = threading.Event()
 
@@ -383,4 +383,4 @@ class GatedMerges:
 
     def __exit__(self, *exception):
         self.gate.set()
-        self._owner.merge = self._merge
+        self._owner.merge = self._original
