@@ -74,6 +74,7 @@ class TensorFlowAdapter:
         # A take that waits is a mistake of the generator: an error then, not a hang.
         config = tensorflow.compat.v1.ConfigProto(operation_timeout_in_ms=20_000)
         config.intra_op_parallelism_threads = config.inter_op_parallelism_threads = 1
+        config.use_per_session_threads = True  # else the first session of a process sizes the pool of all later ones
         self._session = tensorflow.compat.v1.Session(graph=graph, config=config)
 
     def __enter__(self):

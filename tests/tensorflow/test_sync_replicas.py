@@ -41,7 +41,8 @@ def model(v1, gqtf):
 
 
 def monitored(v1, *hooks, **options):
-    config = v1.ConfigProto(operation_timeout_in_ms=20_000, inter_op_parallelism_threads=8)  # an error, not a hang
+    config = v1.ConfigProto(inter_op_parallelism_threads=8, use_per_session_threads=True)
+    config.operation_timeout_in_ms = 20_000  # an error, not a hang
     return v1.train.MonitoredTrainingSession(hooks=hooks, config=config, **options)
 
 
