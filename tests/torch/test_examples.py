@@ -97,21 +97,20 @@ def test_models_of_threads_of_the_page_on_training():
     assert model[1].weight.grad is None
 
 
-def test_update_with_two_optimizers_of_the_page_on_training():
+def test_update_with_clipping_and_a_scheduler_of_the_page_on_training():
     torch = pytest.importorskip("torch")
     page = (ROOT / "docs" / "training.md").read_text(encoding="utf-8")
     code = textwrap.dedent(re.search(r"^  ```python\n(.*?)^  ```", page, re.MULTILINE | re.DOTALL)[1])
-    params = {"emb": torch.nn.Parameter(torch.ones(3, 1)), "bias": torch.nn.Parameter(torch.ones(1))}
-    optimizers = {
-        "sparse": torch.optim.SparseAdam([params["emb"]], lr=0.5),
-        "dense": torch.optim.Adam([params["bias"]], lr=0.5),
-    }
-    names = {"gq": gq, "params": params, **optimizers}
+    params = torch.nn.ParameterDict({"bias": torch.ones(1), "emb": torch.ones(3, 1)})
+    optimizer = gq.torch.optim.SGD(params.parameters(), lr=0.5)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+    names = {"gq": gq, "model": params, "optimizer": optimizer, "scheduler": scheduler}
     exec(code, names)
     group = gq.AccumulatorGroup({"emb": gq.SparseSpec("float32", (3, 1)), "bias": gq.DenseSpec("float32", (1,))})
-    group.apply({"emb": ([1], [[4.0]]), "bias": [2.0]})
+    group.apply({"emb": ([1], [[4.0]]), "bias": [3.0]})  # of norm 5
     names["update"](group.take(1))
-    assert [one.detach().ravel().round(decimals=3).tolist() for one in params.values()] == [[1, 0.5, 1], [0.5]]
+    assert torch.cat([params["emb"].ravel(), params["bias"]]).tolist() == pytest.approx([1, 0.6, 1, 0.7])
+    assert scheduler.get_last_lr() == [0.25]
     assert [one.grad for one in params.values()] == [None, None]
 
 
