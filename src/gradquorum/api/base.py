@@ -503,6 +503,8 @@ class AbstractAccumulator(ABC, Generic[R]):
         """Convert a merged round to the result of a take."""
 
     def _check_take(self, num_required: Any, exact: bool) -> int:
+        if type(num_required) is int and 1 <= num_required <= MAX_INT64 and exact is False:  # fast path
+            return num_required
         number = as_integer("num_required", num_required)
         exact = check_flag("exact", exact)
         if number < 1:

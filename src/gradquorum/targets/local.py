@@ -105,7 +105,7 @@ class LocalTarget(AbstractTarget):
 
     def _checked_host(self) -> RoundHost:
         """Return the host, unless this is a forked child of its process."""
-        if self._is_foreign:
+        if self._made_at_fork != _num_forks:  # `_is_foreign`, without the cost of a call
             raise ClosedError(
                 "this accumulator belongs to the process that made it and this is a forked child of that one; a child "
                 "can share only the round of a Server: make it with target=gradquorum.Server() before the fork"
@@ -130,7 +130,7 @@ class LocalTarget(AbstractTarget):
         return self._checked_host().apply(self._handle, gradients, options)
 
     def apply_plain(self, indices: Any, values: Any, options: ApplyOptions) -> ApplyReceipt | None:
-        if self._is_foreign:
+        if self._made_at_fork != _num_forks:
             return None  # `apply` raises the error
         return self._host.apply_plain(self._handle, indices, values, options)
 

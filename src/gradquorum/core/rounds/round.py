@@ -64,6 +64,15 @@ class Round:
     and ``abandoned`` may be appended to without it.
     """
 
+    # Without slots, CPython reads the attributes and calls the methods of an object with more than 30 slowly.
+    __slots__ = (
+        "__weakref__", "_closed", "_compact_from_bytes", "_compaction", "_declared_row_shapes", "_deferred", "_handles",
+        "_has_parameters", "_in_flight", "_is_bounded", "_lock", "_marks", "_max_per_worker", "_membership",
+        "_no_row_shapes", "_num_orphaned", "_num_stale", "_num_stale_before", "_num_taken", "_open", "_queue",
+        "_raises_nonfinite", "_serial", "_staleness", "_undelivered", "_version", "_weighs", "abandoned", "arrivals",
+        "budget", "compact_above_bytes", "publication", "step",
+    )  # fmt: skip
+
     def __init__(
         self,
         num_members: int,
