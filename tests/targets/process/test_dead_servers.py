@@ -261,6 +261,11 @@ def test_client_that_can_open_no_more_files_is_told_so_and_its_session_goes_on(h
         assert acc.take_grad(2, timeout=TIMEOUT).num_gradients == 2
 
 
+def is_asleep(pid):
+    """Whether no thread of a process is running or waiting for a core."""
+    return all("State:\tS" in path.read_text() for path in Path(f"/proc/{pid}/task").glob("*/status"))
+
+
 @pytest.mark.slow
 def test_server_that_can_open_no_more_files_ends_no_session(hosts, run_thread, monkeypatch):
     monkeypatch.setattr(session, "ANSWER_SECONDS", 2.0)
@@ -268,6 +273,7 @@ def test_server_that_can_open_no_more_files_ends_no_session(hosts, run_thread, m
     with sparse(hosts.address) as acc:
         future = acc.submit_take(1)
         acc.num_accumulated()  # so that this thread has a connection
+        wait_until(lambda: is_asleep(process.pid), "the server to be back in accept, which reserves a descriptor")
         _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.prlimit(process.pid, resource.RLIMIT_NOFILE, (3, most))  # those that are open stay so
         calls = [run_thread(acc.wait_published, 1) for _ in range(2)]  # Linux has a number ready for one of them
