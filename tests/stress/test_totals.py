@@ -10,7 +10,7 @@ import pytest
 import gradquorum as gq
 from tests.support import TIMEOUT, Call
 
-NUM_APPLIES = [150, pytest.param(4000, marks=pytest.mark.soak)]  # about 15 seconds with a server
+NUM_APPLIES = [150, pytest.param(10_000, marks=pytest.mark.soak)]
 """Calls that each thread makes."""
 NUM_ROWS = 50
 
