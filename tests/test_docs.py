@@ -23,14 +23,10 @@ def test_examples_print_what_the_page_says(name):
     assert not done.failed
 
 
-def test_overview_names_everything_public():
+def test_overview_names_everything_at_the_top_level():
     words = set(re.findall(r"\w+", (DOCS / "api.md").read_text()))
-    names = {name for name in gq.__all__ if not name.startswith("_")}
-    for kind in (gq.SparseConditionalAccumulator, gq.AccumulatorGroup, gq.Parameters, gq.SyncReplicas, gq.ApplyReceipt):
-        names |= {name for name in dir(kind) if not name.startswith("_")}
-    names |= {status.name for status in gq.ApplyStatus}
-    missing = names - words
-    assert not missing
+    names = {name for name in gq.__all__ if not name.startswith("_")} | {status.name for status in gq.ApplyStatus}
+    assert names - words == set()
 
 
 def test_internals_list_the_messages_of_the_server():

@@ -89,8 +89,11 @@ class ShardedGradient(NamedTuple):
     """For each shard an `ObjectRef` of a list with one entry per member: `(indices [r], values [r, *row], counts [r])`
     with ascending ids; for a dense member its array on one shard and None on all others. Read-only."""
     num_gradients: int
+    """The number of gradients in the round."""
     step: int
+    """The round's step before the take advanced it."""
     workers: tuple[Worker, ...]
+    """The named workers that contributed."""
 
 
 def take_shards(

@@ -204,7 +204,8 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
         max_bytes: memory budget for gradients that have not been delivered.
         on_full: ``"raise"``, or ``"block"`` to make an apply wait for memory.
         staleness: ``"strict"`` drops gradients of earlier steps; or a `Window`, `Weighted` or `Defer` policy.
-        num_threads: threads that a merge may use; None for all cores of this process.
+        num_threads: threads that a merge may use; None for all cores of this process. Give it under a CPU quota, as in
+            Kubernetes.
         engine: ``"native"`` or ``"reference"``; None for the best one available.
 
     Raises:

@@ -163,7 +163,11 @@ class UnavailableError(GradQuorumError, ConnectionError):
 
 
 class StaleGradientWarning(UserWarning):
-    """A gradient was dropped as stale: its `local_step` was 0, the default, or its worker never called `begin`."""
+    """A gradient was dropped as stale: its `local_step` was 0, the default, or its worker never called `begin`.
+
+    It is issued once for each accumulator. Pass the step of the parameters as `local_step`, or call `worker.begin()`
+    before you read them.
+    """
 
 
 def level_of_caller() -> int:

@@ -25,7 +25,7 @@ _engines = _engines_here()
 _warned = False
 
 engine_name: str = next(iter(_engines))
-"""The engine used by default."""
+"""The default engine: ``"native"`` (C++) if it is installed, else ``"reference"`` (NumPy), which warns once."""
 
 coo_memory = _engines[engine_name].coo_memory
 """See `AbstractEngine.coo_memory`."""

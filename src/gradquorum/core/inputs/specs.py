@@ -30,8 +30,11 @@ class AbstractSpec:
     __slots__ = ("dtype", "reduction_type", "shape")
 
     dtype: np.dtype[Any]
+    """The dtype of the gradients."""
     shape: tuple[int | None, ...]
+    """The declared shape, with None for unknown sizes; empty if there is no constraint."""
     reduction_type: Reduction
+    """How the gradients of a round are combined into one."""
 
     def __init__(self, dtype: Any, shape: Any = None, reduction_type: Reduction = "MEAN") -> None:
         found = as_dtype(dtype)
