@@ -1,0 +1,1 @@
+"""The towers' training step on Ray, with `gq.Parameters` and with one bare actor."""
