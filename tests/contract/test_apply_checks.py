@@ -1,4 +1,4 @@
-"""What an apply refuses, in which order, with which words, and that nothing changes (docs/guarantees.md, "Apply")."""
+"""What an apply refuses, in which order, with which words, and that nothing changes (docs/guarantees.md, "Checks")."""
 
 import itertools
 

@@ -1,4 +1,4 @@
-"""What an apply accepts as ids, shapes, steps and values (docs/guarantees.md, "Apply")."""
+"""What an apply accepts as ids, shapes, steps and values (docs/guarantees.md, "Checks")."""
 
 import numpy as np
 import pytest

@@ -1,4 +1,4 @@
-"""What differs from TensorFlow's class on purpose, side by side, as `docs/from-tensorflow.md` lists it.
+"""What differs from TensorFlow's class on purpose, side by side, as the manual and the docstrings list it.
 
 Differences of the accumulators themselves are in `tests/parity/test_live_tensorflow.py`, by session, too.
 """

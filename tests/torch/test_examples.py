@@ -100,7 +100,7 @@ def test_models_of_threads_of_the_page_on_training():
 def test_update_with_clipping_and_a_scheduler_of_the_page_on_training():
     torch = pytest.importorskip("torch")
     page = (ROOT / "docs" / "training.md").read_text(encoding="utf-8")
-    code = textwrap.dedent(re.search(r"^  ```python\n(.*?)^  ```", page, re.MULTILINE | re.DOTALL)[1])
+    code = re.search(r"^(def update.*?)^```", page, re.MULTILINE | re.DOTALL)[1]
     params = torch.nn.ParameterDict({"bias": torch.ones(1), "emb": torch.ones(3, 1)})
     optimizer = gq.torch.optim.SGD(params.parameters(), lr=0.5)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)

@@ -72,7 +72,9 @@ class Server(AbstractServer):
         GradQuorumError: this is not Linux.
 
     Threads:
-        All methods may be called from any thread. Each connection has one thread; idle ones cost nothing.
+        All methods may be called from any thread. Each connection has one thread; idle ones cost nothing. A finalizer
+        or signal handler that interrupts a server in its own process may call `leave` and `close`, which are then done
+        in the background. Other calls over the address are refused there, because they would wait for themselves.
 
     Example:
         >>> import gradquorum as gq
@@ -81,6 +83,32 @@ class Server(AbstractServer):
         ...     _ = acc.apply_grad([3], [[1.0]])
         ...     print(gq.attach("emb", server.address).take_grad(1).indices)
         [3]
+
+    Memory:
+        * Gradients that arrive at the same moment can exceed `max_bytes` by one for each connection. To limit the
+          applies through the server's own handles, give those a `max_bytes` of their own.
+        * A small gradient counts twice, in shared memory and as its copy; of a large one only the ids are copied. A
+          worker keeps one or two free blocks of shared memory until they are needed elsewhere.
+        * Shared memory of 16 MiB or more, for a gradient or a result, is refused if it exceeds what the machine, the
+          process's cgroup or one of its ancestors has left (cgroups v1 and v2). The page cache counts as free, swap
+          does not. A `shared_table` takes memory only as its pages are first written, so it is refused only above the
+          limit itself.
+        * If shared memory or a process's file descriptors run out, the call raises `ResourceExhaustedError`; nothing
+          has changed, and a detached round is kept. If the server's descriptors run out, a call that needs another
+          connection raises `UnavailableError` after 30 s; others go on.
+
+    Delivery:
+        A taker acknowledges a round, and owns it once it has read the server's answer; a coroutine, once it has sent
+        the acknowledgement. If the taker hangs after that, the round counts as delivered after 30 s. If Ctrl-C comes
+        right after the acknowledgement, the taker retracts it, and the next take gets the round. But a signal handler
+        that works for more than 0.1 s before it raises loses the round.
+
+    Saves:
+        Of the 2 to 3 saves that a take costs, only the first contains the gradients taken. With ``checkpoint_every=0``,
+        gradients and changes of steps and workers are appended to a journal, so the bytes written grow with the bytes
+        offered; gradients that come at once share one record. The whole round is then written only for a take,
+        `discard` or `load_state_dict`, after a restart or a failed save, when unsaved gradients had to be merged, and
+        when the journal exceeds twice the round and its snapshot by 32 MiB.
     """
 
     def __init__(

@@ -37,6 +37,19 @@ class SyncReplicasOptimizer(tf.compat.v1.train.Optimizer):  # type: ignore[misc]
     `SyncReplicasOptimizer` for the same variables. Gradients that come after their round is full are dropped. The mean
     of a sparse row is over the gradients that touched it, after summing the repeats within each.
 
+    It differs from the class of TensorFlow 2.21 in these ways:
+
+    * An update has exactly `replicas_to_aggregate` gradients, the same for all variables. In TensorFlow it has at least
+      that many, and one can be late for only some variables.
+    * `variable_averages` are updated before the replicas go on, not meanwhile.
+    * When a hook stops the session, waiting replicas return and the chief's threads end. TensorFlow's may go on
+      waiting.
+    * Control dependencies around `minimize` hold for the replica only, not for the chief's update.
+    * The local step counts the updates of this session; TensorFlow keeps the global step in `sync_rep_local_step`. The
+      training operation still returns the global step.
+    * A `master`, devices of other jobs or tasks, and a session without the chief's hook are refused with a
+      `ValueError`.
+
     Args:
         opt: the `tf.compat.v1.train.Optimizer` that computes gradients and updates the variables.
         replicas_to_aggregate: number of gradients in an update.

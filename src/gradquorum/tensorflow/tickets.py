@@ -91,7 +91,7 @@ class TicketStore(AbstractSessionObserver):
         That row is empty but for its shape, by which the gate compares the rows of a round.
 
         Raises:
-            InvalidArgumentError: a check of docs/guarantees.md, "Apply", fails that does not depend on the round.
+            InvalidArgumentError: a check of docs/guarantees.md, "Checks", fails that does not depend on the round.
             MemoryError: there is no room.
         """
         gradient, _ = check_sparse(self.spec, "", indices, values, shape, local_step)

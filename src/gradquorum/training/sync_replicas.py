@@ -60,29 +60,39 @@ class SyncReplicas:
 
     The same code serves threads and processes. A `SyncReplicas` on a server's group can be pickled; in the other
     process it has `worker`, but not `run`. A process that got the group by `attach` makes its own with ``update=None``.
+    Call `worker` in the worker's own process, and with each number in one process at a time: else many gradients are
+    dropped, and the second process logs a warning.
+
+    To change the quorum while the workers go on, `run` another `SyncReplicas` on the same group, without a ``with``
+    block, which would close the group.
 
     Args:
         group: an `AccumulatorGroup` or an accumulator, made with ``expected_workers=num_workers`` and the same
             `max_per_worker`, so that the round itself knows which workers are still to come, wherever it lives.
         num_required: how many gradients a round waits for: a number N; ``"all"``, one from every worker that is there
-            or has not joined yet; or ``"all-b"``, b fewer than that, but at least 1. The last two adapt when workers
-            leave and come back.
+            or has not joined yet; or ``"all-b"``, b fewer than that, but at least 1. The last two adapt within 0.1 s
+            when workers leave and come back.
         num_workers: M. Workers are numbered from 0 to M - 1.
         update: what to do with a merged gradient:
 
             * `Parameters` of this group: the fastest way. Each round is one call of their `update`.
             * a function ``update(gradient)`` or ``update(gradient, step)``. The gradient is what a take of `group`
-              returns, and the step is that of the parameters on which it was computed.
+              returns. A second argument that is required or named ``step`` gets the step of the parameters on which it
+              was computed.
             * a torch optimizer, or a list of them. Each member's gradient becomes the ``.grad`` of the parameter with
               its name, a coalesced sparse tensor or a dense one; then come ``step()`` and ``zero_grad()``. Make it with
-              ``model.named_parameters()``; those of `gradquorum.torch.optim` are the fastest.
+              ``model.named_parameters()``; those of `gradquorum.torch.optim` are the fastest. A parameter that all
+              workers left out, or that is frozen in the chief's model, is not stepped; freeze it in the workers as
+              well, to save work. Store complex embeddings as real pairs (`torch.view_as_complex`): PyTorch's `Adagrad`
+              steps wrongly by sparse complex gradients.
             * an optax transformation, with `params`. It gets dense gradients, because optax works on dense trees, so
-              the cost of a step grows with the size of the table. NumPy arrays in `params` are changed in place; others
-              are replaced in `SyncReplicas.params`.
+              the cost of a step grows with the size of the table, which is logged once from 16 MiB on. Members that
+              were left out get zeros, so momentum and weight decay still move them. NumPy arrays and shared tables in
+              `params` are changed in place; others are replaced in `SyncReplicas.params`, all at once.
             * None, in a process that only has workers.
         max_per_worker: most gradients of one worker that count in a round.
         params: the parameters by member, or the one array for an accumulator. Required for optax; for torch it replaces
-            the lookup by name.
+            the lookup by name, for an optimizer that was made without names.
 
     Raises:
         InvalidArgumentError: an argument is invalid or does not fit the group. Nothing has changed.
@@ -201,7 +211,8 @@ class SyncReplicas:
         open: workers wait for the next `run` until `close` or the end of the ``with`` block.
 
         Args:
-            rounds: number of rounds; None to continue until the remaining workers cannot complete another one.
+            rounds: number of rounds; None to continue until the remaining workers cannot complete another one. Then it
+                keeps what is accumulated, and logs at INFO who has left.
             timeout: seconds to wait for each round, 0 or more; None for no limit. After 60 seconds, and then every 10
                 minutes, it logs which workers are missing.
 
@@ -215,8 +226,9 @@ class SyncReplicas:
             UnavailableError: all workers have joined, those that remain cannot provide them, and the error says who has
                 left; or the server is gone. With ``rounds=None`` only the latter. Nothing has changed.
             Exception: a worker in this process failed with it; it is raised after the current round or within a tenth
-                of a second. (A worker that ends by `SystemExit` or `KeyboardInterrupt` has left, not failed.) Or
-                `update` raised it: then its round is used up, and the next step has not been published.
+                of a second, with a note that names the worker. (A worker that ends by `SystemExit` or
+                `KeyboardInterrupt` has left, not failed.) Or `update` raised it: then its round is used up, and the
+                next step has not been published, so workers wait.
             InvalidArgumentError: an argument is invalid, another `run` is active, or there is no `update`.
             ClosedError: the training is closed.
 

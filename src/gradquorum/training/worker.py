@@ -31,8 +31,8 @@ class ReplicaWorker:
     if it is an `Exception`, also by `SyncReplicas.run` if that is in the same process. `SystemExit`,
     `KeyboardInterrupt` and the like are not failures: the worker has simply left.
 
-    Example:
-        See `SyncReplicas`.
+    Iterate over it for the steps; `SyncReplicas` has an example. If the loop's body offers no gradient, the loop
+    repeats the step. To count for the quorum without rows, call ``apply({})`` in a group, else ``apply(([], []))``.
     """
 
     _apply_method = "apply"

@@ -62,7 +62,7 @@ def check_slices(spec: SparseSpec, where: str, gradient: Any, local_step: Any) -
     """Check one sparse gradient, given whole or as a list of parts, and return it with its step.
 
     Raises:
-        InvalidArgumentError: it is in none of the forms, or a check fails (docs/guarantees.md, "Apply").
+        InvalidArgumentError: it is in none of the forms, or a check fails (docs/guarantees.md, "Checks").
     """
     if not isinstance(gradient, list):
         return check_sparse(spec, where, *_split(where, gradient), local_step)

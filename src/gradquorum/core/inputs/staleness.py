@@ -112,7 +112,15 @@ class Weighted(AbstractStaleness):
     is ``sum(w * g[i]) / sum(w)`` over the gradients that touched it. With ``"MEAN_BY_COUNT"``, the denominator is the
     sum of w over all gradients of the round. With ``"MEAN_BY_WEIGHT"``, each gradient's own weight is first multiplied
     by w. ``"SUM"`` has no denominator. While no gradient is late, the bits are those of ``"strict"``. Integers cannot
-    be weighted.
+    be weighted. `counts` and `num_gradients` of a result count gradients, not weights.
+
+    A weight is rounded to the accumulate dtype; denominators are summed in float64 and rounded once. The default
+    ``"exponential"`` weights are powers of two, and so exact. Weighted values below 1e-38 lose digits in float32 sums,
+    but not with ``accumulate_dtype="float64"``. With ``"MEAN"`` a round holds 24 bytes more for each row that late
+    gradients touched: with very short rows, up to 6 times the distinct rows instead of 3.
+
+    A function of your own is called again if the step advances meanwhile. If it raises, so does the apply, unless that
+    is a `DUPLICATE`. Code is never sent to other processes, so Ray and the clients of a server refuse a function.
 
     Args:
         weight: ``"inverse"`` for 1 / (1 + lag), ``"exponential"`` for ``decay ** lag``, or a function that gets the
@@ -218,6 +226,12 @@ class Defer(AbstractStaleness):
     Its receipt says `DEFERRED`. When a take ends the open round, the deferred gradients join the next one in order of
     arrival, and count towards its `max_per_worker`. `num_deferred` is the number that wait; `discard` and `close`
     include them in the numbers they return. Each is kept whole until then, within `max_bytes`.
+
+    * Every deferred gradient is in exactly one delivered take, or among those that `discard` or `close` report.
+    * A late gradient beyond the next round's `max_per_worker` is `REFUSED`.
+    * The gradients that an ``exact`` take left over come first. If they fill a worker's places, its deferred gradient
+      waits for the round after.
+    * When too few workers are left, deferred gradients count for the rounds that they can still join.
 
     Example:
         >>> import gradquorum as gq

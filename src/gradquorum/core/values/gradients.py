@@ -140,8 +140,9 @@ class SparseGradient:
     def clip_by_norm(self, max_norm: float) -> SparseGradient:
         """Return the gradient, scaled down if necessary so that its norm is at most `max_norm`.
 
-        All values are multiplied by `max_norm / norm()` in float64 and rounded once. If any value is not finite, all
-        values of the result are NaN, so that it cannot go unnoticed; check `is_finite()` first.
+        All values are multiplied by `max_norm / norm()` in float64 and rounded once; a gradient within the bound
+        keeps its bits. If any value is not finite, all values of the result are NaN, so that it cannot go unnoticed;
+        check `is_finite()` first.
 
         Args:
             max_norm: 0 or more; infinity never clips.
