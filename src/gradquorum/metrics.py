@@ -4,20 +4,32 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Mapping
+from typing import Any, TypeVar
 
 from prometheus_client import Metric
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from gradquorum.core.errors import ClosedError, UnavailableError
+from gradquorum.core.inputs.arguments import check_count
 from gradquorum.core.rounds.records import Overview
+from gradquorum.core.rounds.stats import Stats, WorkerStats, summarize
+from gradquorum.core.values.text import from_worker, worker_label
 from gradquorum.targets.interface import PRIVATE
-from gradquorum.targets.process.client.session import connect_to, fetch_overviews
+from gradquorum.targets.process.client.session import connect_to, fetch_status
+from gradquorum.targets.status import RoundStatus, Status
 
 __all__ = ["ServerCollector"]
 
+T = TypeVar("T")
+
 _UP = "Whether the server answers."
-_GAUGES: dict[str, tuple[str, Callable[[Overview], int | None]]] = {
+_RESTORE_FAILED = "Whether the round has a checkpoint that could not be restored."
+_OTHERS = "(other)"
+"""The label that sums the gradients of all workers without one. No worker's label begins with a parenthesis."""
+
+# A name that ends in _total is a counter. The value None leaves a sample out.
+_OF_OVERVIEW: dict[str, tuple[str, Callable[[Overview], int | None]]] = {
     "step": ("Global step of the round.", lambda overview: overview.step),
     "published_step": ("Step whose parameters workers may read.", lambda overview: overview.published_step),
     "accumulated_gradients": ("Gradients in the open round.", lambda overview: overview.num_gradients),
@@ -26,10 +38,22 @@ _GAUGES: dict[str, tuple[str, Callable[[Overview], int | None]]] = {
     "missing_workers": ("Those without a gradient in the open round.", lambda overview: len(overview.missing)),
     "undelivered_rounds": ("Rounds that wait for the next take.", lambda overview: overview.num_undelivered),
     "held_bytes": ("Memory of all gradients that no take has received.", lambda overview: overview.num_bytes),
+    "taken_gradients_total": ("Gradients in all rounds that were taken.", lambda overview: overview.num_taken_ever),
+    "stale_gradients_total": ("Gradients dropped as stale.", lambda overview: overview.num_stale_ever),
 }
-_COUNTERS: dict[str, tuple[str, Callable[[Overview], int]]] = {
-    "taken_gradients": ("Gradients in all rounds that were taken.", lambda overview: overview.num_taken_ever),
-    "stale_gradients": ("Gradients dropped as stale.", lambda overview: overview.num_stale_ever),
+_OF_SAVES: dict[str, tuple[str, Callable[[RoundStatus], int]]] = {
+    "save_failing": ("Whether the last save of the round failed.", lambda status: int(bool(status.save_error))),
+    "failed_saves_total": ("Saves of the round that failed.", lambda status: status.num_failed_saves),
+}
+_OF_STATS: dict[str, tuple[str, Callable[[Stats], float]]] = {
+    "wait_seconds_total": ("Time that takes waited for their quorum.", lambda stats: stats.wait_seconds),
+    "merge_seconds_total": ("Time from a quorum to the delivery of its mean.", lambda stats: stats.merge_seconds),
+    "update_seconds_total": ("Time from a delivery to the next publication.", lambda stats: stats.update_seconds),
+}
+_OF_WORKER: dict[str, tuple[str, Callable[[WorkerStats], float | None]]] = {
+    "median_delay_seconds": ("Median time from a publication to its gradient.", lambda worker: worker.median_delay),
+    "p95_delay_seconds": ("95th percentile of that time.", lambda worker: worker.p95_delay),
+    "last_heard_seconds": ("Time since the worker's last gradient.", lambda worker: worker.last_heard),
 }
 
 
@@ -43,9 +67,11 @@ class ServerCollector(Collector):  # type: ignore[misc] # mypy skips its package
     Args:
         address: path of the server's socket (`Server.address`).
         authkey: the `authkey` of the server; None uses the key in the file beside the socket.
+        max_workers: the most values of the label ``worker`` in a round. The workers that came first get one; the
+            gradients of all others, and those without a name, are counted under ``(other)``.
 
     Raises:
-        InvalidArgumentError: the address is not a path, or the key is not a key.
+        InvalidArgumentError: the address is not a path, the key is not a key, or `max_workers` is below 1.
         UnavailableError: there is no server, or it has another key.
 
     Threads:
@@ -64,35 +90,70 @@ class ServerCollector(Collector):  # type: ignore[misc] # mypy skips its package
         1
     """
 
-    def __init__(self, address: str | os.PathLike[str], authkey: bytes | None = None) -> None:
+    def __init__(
+        self, address: str | os.PathLike[str], authkey: bytes | None = None, *, max_workers: int = 100
+    ) -> None:
+        self._max_workers = check_count("max_workers", max_workers)
         self._address = connect_to(address, authkey)
 
     def describe(self) -> Iterator[Metric]:
         """Return the metrics without their values; a registry wants to know the names."""
         yield GaugeMetricFamily("gradquorum_up", _UP)
-        yield from _families({})
+        yield from _families(Status({}, {}), self._max_workers)
 
     def collect(self) -> Iterator[Metric]:
         """Ask the server and return the metrics."""
         try:
-            rounds = fetch_overviews(self._address)
+            status = fetch_status(self._address)
         except (UnavailableError, ClosedError):
             yield GaugeMetricFamily("gradquorum_up", _UP, value=0)
             return
         yield GaugeMetricFamily("gradquorum_up", _UP, value=1)
-        yield from _families(rounds)
+        yield from _families(status, self._max_workers)
 
 
-def _families(rounds: Mapping[str, Overview]) -> Iterator[Metric]:
-    named = [(_label(name), overview) for name, overview in rounds.items() if not name.startswith(PRIVATE)]
-    for kind, metrics in ((GaugeMetricFamily, _GAUGES), (CounterMetricFamily, _COUNTERS)):
-        for name, (words, value_of) in metrics.items():
-            family = kind(f"gradquorum_{name}", words, labels=["round"])
-            for label, overview in named:
-                value = value_of(overview)
-                if value is not None:
-                    family.add_metric([label], value)
-            yield family
+def _families(status: Status, max_workers: int) -> Iterator[Metric]:
+    rounds = {(_label(name),): seen for name, seen in status.rounds.items() if not name.startswith(PRIVATE)}
+    stats = {labels: summarize(seen.recording) for labels, seen in rounds.items()}
+    yield from _tabulate("", _OF_OVERVIEW, {labels: seen.overview for labels, seen in rounds.items()}, ["round"])
+    yield from _tabulate("", _OF_SAVES, rounds, ["round"])
+    yield from _tabulate("", _OF_STATS, stats, ["round"])
+    failed = dict.fromkeys(rounds, 0) | {(_label(name),): 1 for name in status.unavailable}
+    yield _family("restore_failed", _RESTORE_FAILED, ["round"], failed)
+
+    workers = {}
+    for (label,), seen in rounds.items():
+        by_name = stats[label,].workers
+        for record in seen.recording.workers[:max_workers]:  # by age, not by speed: a label stays with its worker
+            name = from_worker(record.name)
+            workers[label, worker_label(name)] = by_name[name]
+    yield from _tabulate("worker_", _OF_WORKER, workers, ["round", "worker"])
+    for kind in ("accepted", "stale"):
+        counts = {(label, _OTHERS): getattr(totals, kind) for (label,), totals in stats.items()}
+        for labels, worker in workers.items():
+            counts[labels] = getattr(worker, kind)
+            counts[labels[0], _OTHERS] -= counts[labels]
+        yield _family(f"worker_{kind}_gradients_total", f"The worker's {kind} gradients.", ["round", "worker"], counts)
+
+
+def _tabulate(
+    prefix: str,
+    metrics: Mapping[str, tuple[str, Callable[[T], float | None]]],
+    sources: Mapping[Any, T],
+    labels: list[str],
+) -> Iterator[Metric]:
+    """Yield a family for each metric, with a sample for each source, whose key is the values of its labels."""
+    for name, (words, value_of) in metrics.items():
+        yield _family(prefix + name, words, labels, {key: value_of(source) for key, source in sources.items()})
+
+
+def _family(name: str, words: str, labels: list[str], samples: Mapping[Any, float | None]) -> Metric:
+    kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
+    family = kind(f"gradquorum_{name}", words, labels=labels)
+    for key, value in samples.items():
+        if value is not None:
+            family.add_metric(key, value)
+    return family
 
 
 def _label(name: str) -> str:

@@ -3,6 +3,7 @@
 from gradquorum.api.workers import DenseWorker, GroupWorker, SparseWorker
 from gradquorum.core.inputs.staleness import Staleness
 from gradquorum.core.rounds.arrivals import ArrivalReport
+from gradquorum.core.rounds.stats import Stats, WorkerStats
 from gradquorum.tables.shared import ConsistentTable, SharedTable
 from gradquorum.tables.view import Rows
 from gradquorum.targets.store import Update
@@ -18,5 +19,7 @@ __all__ = [
     "SharedTable",
     "SparseWorker",
     "Staleness",
+    "Stats",
     "Update",
+    "WorkerStats",
 ]

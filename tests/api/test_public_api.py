@@ -94,6 +94,7 @@ SHARED = {
     "save": "self, path",
     "load": "self, path",
     "observe_arrivals": "self, num_rounds=256",
+    "stats": "self",
     "arrivals": "self",
     "suggest_num_required": "self, *, gain=1.0",
 }

@@ -1,12 +1,15 @@
-"""``gradquorum top``: what the rounds of a server wait for."""
+"""``gradquorum top``: what the rounds of a server wait for, and which worker is slow."""
 
+import json
 import subprocess
 
 import pytest
 
 import gradquorum as gq
+from gradquorum.cli import main
 from gradquorum.core.rounds.records import Overview
-from gradquorum.targets.process.client.session import fetch_overviews
+from gradquorum.targets.process.client.session import fetch_status
+from tests import terminal
 from tests.support import STRICT_PYTHON, TIMEOUT, accept, wait_until
 
 
@@ -33,28 +36,83 @@ def acc(server):
     accept(acc, [0], [1.0], worker=7)
     acc.apply_grad([0], [[1.0]], local_step=1)
     acc.submit_take(3)
-    wait_until(lambda: fetch_overviews(server.address)["[emb]"].num_required, "the take")
+    wait_until(lambda: fetch_status(server.address).rounds["[emb]"].overview.num_required, "the take")
     return acc
 
 
 def test_look_returns_what_each_round_has_and_waits_for(server, acc):
-    (seen,) = fetch_overviews(server.address).values()
+    (seen,) = [status.overview for status in fetch_status(server.address).rounds.values()]
     assert seen == Overview(4, 3, 2, 3, 1, 1, 0, 0, seen.num_bytes, (7, "a", "b"), ("b",))
     assert 0 < seen.num_bytes < 10_000
 
 
 def test_top_prints_the_rounds_once_where_there_is_no_terminal(server, acc):
     done = top(server.address)
-    heading, row = done.stdout.splitlines()
+    heading, row, _, totals, slowest, _, *workers = done.stdout.splitlines()
     assert heading.split()[:3] == ["round", "step", "gradients"]
     assert " ".join(row.split()) == "[emb] 4 (3 is out) 2 of 3 3 b 1 0 0.0 MiB"
+    assert totals == "[emb]: 0 steps, 0.0 steps/s; 1 of 3 gradients stale (33%)"
+    assert slowest.startswith("slowest worker: ")
+    assert sorted(line.split()[:2] for line in workers) == [["7", "1"], ["a", "1"], ["b", "0"], ["c", "0"]]
     assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_top_prints_all_figures_as_json(server, acc, capsys):
+    for name in ("\x1b\udcff", 2**70):
+        acc.worker(name)
+    assert main(["top", "--address", server.address, "--json"]) == 0
+    out = capsys.readouterr().out
+    assert out.replace("\n", "").isprintable()
+    seen = json.loads(out)["rounds"]["[emb]"]
+    assert [seen[key] for key in ("step", "num_required", "accepted", "stale", "stale_share")] == [4, 3, 2, 1, 1 / 3]
+    assert seen["slowest"] == seen["workers"][0]["name"]
+    accepted = {worker["name"]: worker["accepted"] for worker in seen["workers"]}
+    assert accepted == {7: 1, "a": 1, "b": 0, "c": 0, "\x1b\udcff": 0, str(2**70): 0}
+
+
+@pytest.mark.slow
+def test_top_in_a_terminal_names_the_slow_one_of_four_within_five_seconds(server):
+    acc = gq.SparseConditionalAccumulator("float32", (5, 1), "emb", target=server.address)
+    with terminal.training(acc):
+        assert terminal.watch(server.address) < 5
+
+
+def test_top_shows_and_the_server_logs_a_failed_save_and_a_round_that_was_not_restored(tmp_path, capsys, caplog):
+    def screen():
+        assert main(["top", "--address", server.address, "--once"]) == 0
+        return capsys.readouterr().out
+
+    folder = tmp_path / "rounds"
+    folder.mkdir()
+    (folder / "broken.safetensors").write_bytes(b"")
+    with gq.Server(checkpoint=folder) as server:
+        assert "broken: not running: it could not be restored: the checkpoint" in screen()
+        acc = gq.SparseConditionalAccumulator("float32", (5, 1), "emb", target=server.address)
+        accept(acc, [0], [1.0])
+        folder.rename(tmp_path / "away")
+        with pytest.raises(gq.GradQuorumError, match="could not be saved"):
+            acc.take_grad(1)
+        assert "'emb' could not be saved" in caplog.text
+        assert "emb: SAVES FAIL (1 so far): the round 'emb' could not be saved" in screen()
+        (tmp_path / "away").rename(folder)
+        acc.take_grad(1)
+        (folder / "broken.safetensors").unlink()
+        after = screen()
+        assert ("1 earlier saves failed" in after, "FAIL" in after, "broken" in after) == (True, False, False)
+
+
+def test_top_takes_a_socket_named_ray_for_a_server(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    with gq.Server(tmp_path / "ray") as server, server.accumulator("float32", (5, 1), "emb"):
+        assert main(["top", "--address", "ray"]) == 0
+    assert "emb: 0 steps" in capsys.readouterr().out
 
 
 def test_top_prints_a_line_for_each_round_whatever_the_names(server):
     acc = gq.SparseConditionalAccumulator("float32", shared_name="two\nlines\x1b[31m", target=server.address)
     acc.worker("[bold]\n")
-    _, row = top(server.address).stdout.splitlines()
+    _, row, _, totals, *_, worker = top(server.address).stdout.splitlines()
+    assert (totals.split()[0], worker.split()[0]) == (repr("two\nlines\x1b[31m") + ":", repr("[bold]\n"))
     assert row.split() == [repr("two\nlines\x1b[31m"), "0", "0", "1", repr("[bold]\n"), "0", "0", "0.0", "MiB"]
 
 

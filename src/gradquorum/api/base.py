@@ -12,7 +12,7 @@ import warnings
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Generator, Iterable, Mapping
-from typing import Any, Generic, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 
 from msgspec.structs import replace
 from numpy.typing import NDArray
@@ -47,6 +47,9 @@ from gradquorum.targets.factory import open_shared, open_target
 from gradquorum.targets.futures import LongWait
 from gradquorum.targets.inherited import InheritedTarget
 from gradquorum.targets.interface import AbstractTarget
+
+if TYPE_CHECKING:
+    from gradquorum.core.rounds.stats import Stats
 
 R = TypeVar("R")
 
@@ -327,6 +330,31 @@ class AbstractAccumulator(ABC, Generic[R]):
         from gradquorum.core.checkpoint.files import read_checkpoint
 
         self.load_state_dict(read_checkpoint(path))
+
+    # Monitoring
+
+    def stats(self) -> Stats:
+        """Return the statistics of the round and of each named worker. Printed, they are a table, slowest worker first.
+
+        They are always kept, count from when the round was made, and are in no checkpoint. `gradquorum.typing.Stats`
+        explains the figures.
+
+        Raises:
+            ClosedError: this handle is closed.
+
+        Example:
+            >>> import gradquorum as gq
+            >>> acc = gq.SparseConditionalAccumulator("float32")
+            >>> acc.set_global_step(5)
+            >>> _ = acc.apply_grad([2], [[1.0]], local_step=5, worker="fast")
+            >>> _ = acc.apply_grad([2], [[1.0]], local_step=4, worker="slow")
+            >>> stats = acc.stats()
+            >>> stats.stale_share, stats.workers["slow"].accepted, stats.workers["slow"].stale
+            (0.5, 0, 1)
+        """
+        from gradquorum.core.rounds.stats import summarize
+
+        return summarize(self._target.control(control.GetRecording()))
 
     # Choosing a quorum
 

@@ -1,14 +1,19 @@
-"""`gradquorum top`: a live view of the rounds of a server."""
+"""`gradquorum top`: a live view of the rounds and workers of a server or a Ray cluster."""
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
+import functools
+import json
 import sys
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
+from typing import Any
 
 import click
-from rich.console import Console
+from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.table import Table
 from rich.text import Text
@@ -16,18 +21,28 @@ from rich.text import Text
 from gradquorum.cli.serve import read_key
 from gradquorum.core.errors import GradQuorumError
 from gradquorum.core.rounds.membership import Worker
-from gradquorum.core.rounds.records import Overview
+from gradquorum.core.rounds.stats import short_label, summarize, table_lines
+from gradquorum.core.values.text import in_digits, printable
 from gradquorum.targets.interface import PRIVATE
+from gradquorum.targets.status import RoundStatus, Status
 
 _EVERY_SECONDS = 1.0
 _MAX_NAMES = 8
 """Most worker names in one cell."""
 _WIDE = 1000
 """Width without a terminal, so that each round fits on one line."""
+_LINES_OF_ROUND = 8
+"""Lines that a round takes on the screen besides those of its workers."""
 
 
-@click.command(short_help="Show what the rounds of a server wait for.")
-@click.option("--address", type=click.Path(), required=True, metavar="PATH", help="Address of the server.")
+@click.command(short_help="Show which worker is slow, and what each round waits for.")
+@click.option(
+    "--address",
+    type=click.Path(),
+    required=True,
+    metavar="PATH|ray",
+    help="Address of the server; or ray, for the running Ray cluster (that of RAY_ADDRESS, if it is set).",
+)
 @click.option(
     "--authkey-file",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
@@ -35,49 +50,121 @@ _WIDE = 1000
     help="File with the server's key, if that is not the one beside its socket.",
 )
 @click.option("--once", is_flag=True, help="Look once; also done where the output is no terminal.")
-def top(address: str, authkey_file: Path | None, once: bool) -> None:
-    """Show the rounds of a server until Ctrl-C: how many gradients each has and needs, and who has sent none yet."""
-    from gradquorum.targets.process.client.session import connect_to, fetch_overviews
+@click.option("--json", "as_json", is_flag=True, help="Look once, and print all figures as JSON.")
+def top(address: str, authkey_file: Path | None, once: bool, as_json: bool) -> None:
+    """Show the rounds of a server or a Ray cluster until Ctrl-C, and their workers with the slowest first.
 
+    A delay is the time from the publication of a step to the arrival of the worker's gradient for it.
+    """
     console = Console(highlight=False, width=None if sys.stdout.isatty() else _WIDE)
     try:
-        path = connect_to(address, read_key(authkey_file))
-        if once or not console.is_terminal:
-            console.print(_table(fetch_overviews(path)))
-            return
-        with Live(console=console, auto_refresh=False) as live:
-            while True:
-                live.update(_table(fetch_overviews(path)), refresh=True)
-                time.sleep(_EVERY_SECONDS)
+        with _watching(address, authkey_file) as fetch:
+            if as_json:
+                click.echo(json.dumps(_as_json(fetch()), indent=2))
+            elif once or not console.is_terminal:
+                console.print(_screen(fetch(), None))
+            else:
+                with Live(console=console, auto_refresh=False) as live:
+                    while True:
+                        live.update(_screen(fetch(), console.height), refresh=True)
+                        time.sleep(_EVERY_SECONDS)
     except GradQuorumError as error:
         raise click.ClickException(str(error)) from None
 
 
-def _table(rounds: dict[str, Overview]) -> Table:
+@contextlib.contextmanager
+def _watching(address: str, authkey_file: Path | None) -> Iterator[Callable[[], Status]]:
+    """Connect, and yield a function that fetches the status. A socket named ``ray`` in this folder is a server's."""
+    if address == "ray" and not Path(address).is_socket():
+        from gradquorum.targets.ray.client import status
+
+        if authkey_file is not None:
+            raise click.BadParameter("it is for a server, not for Ray: leave it out", param_hint="'--authkey-file'")
+        with status.joined_cluster():
+            yield status.fetch_status
+    else:
+        from gradquorum.targets.process.client.session import connect_to, fetch_status
+
+        yield functools.partial(fetch_status, connect_to(address, read_key(authkey_file)))
+
+
+def _screen(status: Status, height: int | None) -> RenderableType:
+    """Return failures, a line for each round, and the workers of each: as many as fit into the height, if any."""
+    rounds = dict(sorted(status.rounds.items()))
+    failures = {name: f"not running: {why}" for name, why in sorted(status.unavailable.items())}
+    for name, seen in rounds.items():
+        if seen.save_error is not None:
+            failures[name] = f"SAVES FAIL ({seen.num_failed_saves} so far): {seen.save_error}"
+    parts: list[RenderableType] = [
+        Text(f"{_round_label(name)}: {printable(words)}", "bold red") for name, words in failures.items()
+    ]
+    parts.append(_table(rounds))
+    max_workers = None if height is None else max((height - 2) // max(len(rounds), 1) - _LINES_OF_ROUND, 3)
+    for name, seen in rounds.items():
+        first, *others = table_lines(summarize(seen.recording), max_workers)
+        if seen.num_failed_saves and seen.save_error is None:
+            first += f"; {seen.num_failed_saves} earlier saves failed"
+        parts.append(Text.assemble("\n", (_round_label(name), "bold"), f": {first}"))
+        parts += [Text(line, no_wrap=True) for line in others]
+    return Group(*parts)
+
+
+def _table(rounds: dict[str, RoundStatus]) -> Table:
     table = Table(box=None, pad_edge=False, header_style="bold")
     for heading in ("round", "step", "gradients", "workers", "missing", "stale", "undelivered", "memory"):
         table.add_column(heading, justify="left" if heading in ("round", "missing") else "right")
-    for name, seen in sorted(rounds.items()):
+    for name, status in rounds.items():
+        seen = status.overview
         out = "" if seen.published_step == seen.step else f" ({seen.published_step} is out)"
         table.add_row(
-            "(unnamed)" if name.startswith(PRIVATE) else _shown(name),
+            Text(_round_label(name)),  # a plain string would be read as markup
             f"{seen.step}{out}",
             str(seen.num_gradients) if seen.num_required is None else f"{seen.num_gradients} of {seen.num_required}",
             str(len(seen.workers)),
-            _names(seen.missing),
-            str(seen.num_stale),
+            Text(_names(seen.missing)),
+            str(seen.num_stale_ever),
             str(seen.num_undelivered),
             f"{seen.num_bytes / 2**20:.1f} MiB",
         )
     return table
 
 
-def _names(workers: Collection[Worker]) -> Text:
+def _round_label(name: str) -> str:
+    return "(unnamed)" if name.startswith(PRIVATE) else printable(name)
+
+
+def _names(workers: Collection[Worker]) -> str:
     more = len(workers) - _MAX_NAMES
-    names = Text(", ").join([_shown(str(worker)) for worker in list(workers)[:_MAX_NAMES]])
-    return names + f" and {more} more" if more > 0 else names
+    names = ", ".join(map(short_label, list(workers)[:_MAX_NAMES]))
+    return f"{names} and {more} more" if more > 0 else names
 
 
-def _shown(name: str) -> Text:
-    """Return a name without markup, escaped if it has control characters."""
-    return Text(name if name.isprintable() else ascii(name))
+def _as_json(status: Status) -> dict[str, Any]:
+    rounds = {name: _round_as_json(seen) for name, seen in sorted(status.rounds.items())}
+    return {"rounds": rounds, "unavailable": status.unavailable}
+
+
+def _round_as_json(status: RoundStatus) -> dict[str, Any]:
+    seen, stats = status.overview, summarize(status.recording)
+    figures = dataclasses.asdict(stats)
+    workers = [{**worker, "name": _json_name(worker["name"])} for worker in figures.pop("ranking")]
+    return {
+        "step": seen.step,
+        "published_step": seen.published_step,
+        "num_accumulated": seen.num_gradients,
+        "num_required": seen.num_required,
+        "num_undelivered": seen.num_undelivered,
+        "held_bytes": seen.num_bytes,
+        "missing": [_json_name(worker) for worker in seen.missing],
+        "num_failed_saves": status.num_failed_saves,
+        "save_error": status.save_error,
+        **figures,
+        "stale_share": stats.stale_share,
+        "slowest": None if stats.slowest is None else _json_name(stats.slowest.name),
+        "workers": workers,
+    }
+
+
+def _json_name(worker: Worker) -> Worker:
+    """Return a name as it is, but as a string if it is a number that readers of JSON would round."""
+    return in_digits(worker) if isinstance(worker, int) and abs(worker) > 2**53 else worker

@@ -1,46 +1,13 @@
-"""Wire encoding of the values that both remote targets send: strings, worker names and receipts.
-
-Strings and worker names travel as bytes, because msgpack holds neither lone surrogates nor integers beyond 64 bits.
-"""
+"""Wire encoding of the values that both remote targets send: strings, worker names and receipts."""
 
 from __future__ import annotations
 
 from gradquorum.core.values.receipts import STATUSES, ApplyReceipt
+from gradquorum.core.values.text import from_text, from_worker, to_text, to_worker
+
+__all__ = ["from_text", "from_worker", "pack_receipt", "to_text", "to_worker", "unpack_receipt"]
 
 _STATUS_CODES = {status: code for code, status in enumerate(STATUSES)}
-
-
-def to_text(text: str) -> bytes:
-    """Encode a string as UTF-8, lone surrogates included."""
-    return text.encode("utf-8", "surrogatepass")
-
-
-def from_text(text: bytes) -> str:
-    """Decode the result of `to_text`.
-
-    Raises:
-        UnicodeDecodeError: the bytes are malformed (a ValueError).
-    """
-    return text.decode("utf-8", "surrogatepass")
-
-
-def to_worker(worker: int | str) -> bytes:
-    """Encode a worker's name. A prefix keeps the integer 1 apart from the string "1"."""
-    return b"s" + to_text(worker) if isinstance(worker, str) else b"i%x" % worker
-
-
-def from_worker(worker: bytes) -> int | str:
-    """Decode the result of `to_worker`.
-
-    Raises:
-        ValueError: the bytes are malformed.
-    """
-    kind, rest = worker[:1], worker[1:]
-    if kind == b"s":
-        return from_text(rest)
-    if kind != b"i":
-        raise ValueError("a worker is an integer or a text")
-    return int(rest, 16)
 
 
 def pack_receipt(receipt: ApplyReceipt) -> tuple[int, int, int, int, int | None]:

@@ -12,7 +12,7 @@ import urllib.request
 import pytest
 
 import gradquorum as gq
-from gradquorum.targets.process.client.session import fetch_overviews
+from gradquorum.targets.process.client.session import fetch_status
 from tests.support import STRICT_PYTHON, TIMEOUT, accept, wait_until
 
 prometheus_client = pytest.importorskip("prometheus_client")
@@ -59,9 +59,11 @@ def test_metrics_are_those_of_each_round(server, registry):
     acc.apply_grad([0], [[1.0]], local_step=0)
     accept(acc, [0], [1.0], worker="a")
     waiting = acc.submit_take(4)
-    wait_until(lambda: fetch_overviews(server.address)["emb"].num_required, "the take")
+    wait_until(lambda: fetch_status(server.address).rounds["emb"].overview.num_required, "the take")
     seen = values_of(registry, "emb")
     assert 0 < seen.pop("held_bytes") < 10_000
+    assert all(0 < seen.pop(f"{phase}_seconds_total") < TIMEOUT for phase in ("wait", "merge"))
+    assert seen.pop("update_seconds_total") == 0  # no step was published right after its take
     assert seen == {
         "step": 2,
         "published_step": 1,
@@ -72,10 +74,62 @@ def test_metrics_are_those_of_each_round(server, registry):
         "undelivered_rounds": 0,
         "taken_gradients_total": 3,
         "stale_gradients_total": 2,
+        "save_failing": 0,
+        "failed_saves_total": 0,
+        "restore_failed": 0,
     }
     assert waiting.cancel()
     assert "required_gradients" not in values_of(registry, "emb")
     assert values_of(registry, "other")["step"] == 9
+
+
+def by_worker(collector, metric):
+    samples = [sample for family in collector.collect() for sample in family.samples]
+    return {sample.labels["worker"]: sample.value for sample in samples if sample.name == f"gradquorum_worker_{metric}"}
+
+
+def test_metrics_count_by_worker_with_a_cap_on_the_labels(server):
+    from gradquorum.metrics import ServerCollector
+
+    collector = ServerCollector(server.address, max_workers=3)
+    acc = server.accumulator("float32", (5, 1), "emb")
+    acc.set_global_step(2)
+    for name in (1, "1", "(other)", "d", "e", None, 1):
+        accept(acc, [0], [1.0], worker=name, local_step=2)
+    for name in ("1", "e"):
+        acc.apply_grad([0], [[1.0]], worker=name, local_step=1)
+    assert by_worker(collector, "accepted_gradients_total") == {"1": 2, "'1'": 1, "'(other)'": 1, "(other)": 3}
+    assert by_worker(collector, "stale_gradients_total") == {"1": 0, "'1'": 1, "'(other)'": 0, "(other)": 1}
+    for metric in ("median_delay_seconds", "p95_delay_seconds", "last_heard_seconds"):
+        assert by_worker(collector, metric).keys() == {"1", "'1'", "'(other)'"}
+    with pytest.raises(gq.InvalidArgumentError, match="max_workers"):
+        ServerCollector(server.address, max_workers=0)
+
+
+def test_metrics_show_a_failed_save_and_a_round_that_was_not_restored(tmp_path):
+    from gradquorum.metrics import ServerCollector
+
+    def saves():
+        return [values_of(collector, "emb")[name] for name in ("save_failing", "failed_saves_total")]
+
+    folder = tmp_path / "rounds"
+    folder.mkdir()
+    (folder / "broken.safetensors").write_bytes(b"")
+    with gq.Server(checkpoint=folder) as server:
+        collector = ServerCollector(server.address)
+        assert values_of(collector, "broken") == {"restore_failed": 1}
+        (folder / "broken.safetensors").unlink()
+        with server.accumulator("float32", (5, 1), "broken"):
+            assert values_of(collector, "broken")["restore_failed"] == 0
+        acc = gq.SparseConditionalAccumulator("float32", (5, 1), "emb", target=server.address)
+        accept(acc, [0], [1.0])
+        folder.rename(tmp_path / "away")
+        with pytest.raises(gq.GradQuorumError, match="could not be saved"):
+            acc.take_grad(1)
+        assert saves() == [1, 1]
+        (tmp_path / "away").rename(folder)
+        acc.take_grad(1)
+        assert saves() == [0, 1]
 
 
 def test_metrics_say_whether_the_server_answers(server, registry):

@@ -12,6 +12,7 @@ from typing import Annotated, ClassVar, Generic, TypeVar
 
 from msgspec import Meta, Struct
 
+from gradquorum.core.rounds.activity import Recording
 from gradquorum.core.rounds.arrivals import ArrivalReport, arrival_report
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.records import WaitStats
@@ -169,6 +170,13 @@ class ReportArrivals(Operation[ArrivalReport], frozen=True):
 
     def run(self, round_: Round, handle: Handle) -> ArrivalReport:
         return arrival_report(round_.arrival_times(handle))
+
+
+class GetRecording(Operation[Recording], frozen=True):
+    """The counts and times from which statistics and reports are made."""
+
+    def run(self, round_: Round, handle: Handle) -> Recording:
+        return round_.recording(handle)
 
 
 class GetWaitStats(Operation[WaitStats], frozen=True):

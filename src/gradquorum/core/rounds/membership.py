@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from gradquorum.core.rounds.log import Log
+from gradquorum.core.values.text import in_digits
 
 Worker = int | str
 
@@ -78,7 +79,7 @@ class Membership:
     @property
     def left_in_words(self) -> str:
         """Those that have left, and why, where that is known."""
-        names = {worker: repr(worker) if isinstance(worker, str) else _in_digits(worker) for worker in self.left}
+        names = {worker: repr(worker) if isinstance(worker, str) else in_digits(worker) for worker in self.left}
         words = [f"{name} {self._why[worker]}" if worker in self._why else name for worker, name in names.items()]
         return ", ".join(words) or "nobody"
 
@@ -97,11 +98,6 @@ class Membership:
             if version == self._version:
                 log.num_from_left = count
         return self._max_per_worker * self.num_live + log.num_from_left
-
-
-def _in_digits(number: int) -> str:
-    """Return a number as text; Python refuses to write very long ones in decimal."""
-    return str(number) if number.bit_length() <= 1024 else hex(number)
 
 
 def sort_workers(workers: Collection[Worker]) -> tuple[Worker, ...]:

@@ -27,6 +27,7 @@ from collections import deque
 
 from gradquorum.core.errors import ClosedError, DeadlineExceededError, InvalidArgumentError, UnavailableError
 from gradquorum.core.inputs.staleness import STRICT, AbstractStaleness
+from gradquorum.core.rounds.activity import Activity, Recording
 from gradquorum.core.rounds.arrivals import Arrivals
 from gradquorum.core.rounds.budget import Budget
 from gradquorum.core.rounds.dedup import NO_MARKS, Marks
@@ -55,6 +56,8 @@ from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 MAX_STEP = 2**63 - 1
 _COMPACTION_SECONDS = 0.1
 """Seconds that an apply waits for a compaction before it checks whether that was given up."""
+# Looking a member up on its enum is slow.
+_ACCEPTED, _STALE, _DEFERRED = ApplyStatus.ACCEPTED, ApplyStatus.STALE, ApplyStatus.DEFERRED
 
 
 class Round:
@@ -69,7 +72,7 @@ class Round:
         "__weakref__", "_closed", "_compact_from_bytes", "_compaction", "_declared_row_shapes", "_deferred", "_handles",
         "_has_parameters", "_in_flight", "_is_bounded", "_lock", "_marks", "_max_per_worker", "_membership",
         "_no_row_shapes", "_num_orphaned", "_num_stale", "_num_stale_before", "_num_taken", "_open", "_queue",
-        "_raises_nonfinite", "_serial", "_staleness", "_undelivered", "_version", "_weighs", "abandoned", "arrivals",
+        "_raises_nonfinite", "_serial", "_staleness", "_undelivered", "_version", "_weighs", "abandoned", "activity",
         "budget", "compact_above_bytes", "publication", "step",
     )  # fmt: skip
 
@@ -106,8 +109,7 @@ class Round:
         self.budget = Budget(self._lock, max_bytes, block=block_when_full)
         self._membership = Membership(expected_workers, max_per_worker)
         self._marks: dict[Worker, Marks] = {}
-        self.arrivals: Arrivals | None = None
-        """The times at which gradients come, if somebody asked for them."""
+        self.activity = Activity()
 
         self._open = Log(self._no_row_shapes)
         """The open round."""
@@ -220,23 +222,24 @@ class Round:
                         self._membership.join(worker, self._open, self._deferred)
                         count = log.num_gradients
                         receipt = ApplyReceipt(ApplyStatus.DUPLICATE, step, self.lag_of(local_step), count, first)
+                        self.activity.judged(worker, ApplyStatus.DUPLICATE, step, 0)
                         self._serve()  # now that all have joined, it may be certain that a take cannot be satisfied
                         return receipt
-                status, lag = ApplyStatus.ACCEPTED, 0
+                status, lag = _ACCEPTED, 0
                 if local_step is not None and local_step < step:
                     lag = step - local_step
                 if self._weighs and lag != contribution.lag:
                     raise LagConflict(lag)
                 if lag and (lag > self._staleness.max_lag or contribution.vanishes):  # too late for the open round
-                    status = ApplyStatus.STALE
+                    status = _STALE
                     if self._staleness.defers:
-                        status, log = ApplyStatus.DEFERRED, self._deferred
+                        status, log = _DEFERRED, self._deferred
                 if self._has_parameters:
                     check_row_shapes(self._declared_row_shapes, contribution.row_shapes)
                     if self._is_ahead(local_step):
-                        status = ApplyStatus.STALE
+                        status = _STALE
                 row_shapes = log.row_shapes
-                if status is not ApplyStatus.STALE:
+                if status is not _STALE:
                     if not log.contributions:
                         row_shapes = contribution.row_shapes
                     elif row_shapes != contribution.row_shapes:
@@ -264,22 +267,21 @@ class Round:
             self._version += 1
             if worker is not None and sequence is not None:
                 self._marks[worker] = marks
-            if status is ApplyStatus.ACCEPTED or status is ApplyStatus.DEFERRED:
+            if status is _ACCEPTED or status is _DEFERRED:
                 log.contributions += added
                 log.num_gradients += 1
                 log.num_bytes += contribution.num_bytes
                 log.row_shapes = row_shapes
                 if worker is not None:
                     log.by_worker[worker] = accepted + 1
-            elif status is ApplyStatus.STALE:
+            elif status is _STALE:
                 self._num_stale += 1
             count = self._open.num_gradients
-            if self.arrivals is not None and (status is ApplyStatus.ACCEPTED or status is ApplyStatus.STALE):
-                self.arrivals.record(step if status is ApplyStatus.ACCEPTED else step - lag)
+            self.activity.judged(worker, status, step, lag)
             if self._queue:
                 self._serve()
         borrower = None
-        if contribution.lent and (status is ApplyStatus.ACCEPTED or status is ApplyStatus.DEFERRED):
+        if contribution.lent and (status is _ACCEPTED or status is _DEFERRED):
             borrower = weakref.ref(contribution)
         return ApplyReceipt(status, step, lag, count, None, borrower)
 
@@ -388,7 +390,8 @@ class Round:
                 step=self.step,
                 num_stale=self._num_stale,
             )
-            self._remove(ticket, error)
+            if self._remove(ticket, error):
+                self.activity.expired(ticket.called)
             self._serve()
 
     def _deferred_in_words(self) -> str:
@@ -416,6 +419,8 @@ class Round:
             del self._in_flight[ticket]
             if self._is_bounded:
                 self.budget.notify_waiters()
+            if ticket.times is not None:
+                self.activity.delivered(ticket.times)
 
     @property
     def is_entered(self) -> bool:
@@ -527,8 +532,7 @@ class Round:
         ticket.batch = batch
         if ticket.wake is not None:
             ticket.wake()
-        if self.arrivals is not None:
-            self.arrivals.begin(self.step, self._open.num_gradients)
+        ticket.times = self.activity.detached(batch.step, ticket.called, self._open.num_gradients)
         if self._is_bounded:
             self.budget.notify_waiters()  # what waits for room may be late now, and need none
 
@@ -611,8 +615,8 @@ class Round:
             # Commit.
             self._version += 1
             self.step = step
-            if self.arrivals is not None and step != before:
-                self.arrivals.restart(step, self._open.num_gradients)
+            if step != before:
+                self.activity.restarted(step, self._open.num_gradients)
             self.budget.notify_waiters()  # what waits for room may be late now, and need none
             return before
 
@@ -625,6 +629,7 @@ class Round:
                 return self.publication.step
             self._version += 1
             self.publication.publish(step)
+            self.activity.published(step)
             return step
 
     def bind_parameters(self, handle: Handle) -> None:
@@ -655,6 +660,7 @@ class Round:
             self._check_open(handle)
             self._version += 1
             self._membership.join(worker, self._open, self._deferred)
+            self.activity.joined(worker)
             self._serve()  # now that all have joined, it may be certain that a take cannot be satisfied
 
     def leave(self, worker: Worker, why: str | None = None) -> None:
@@ -750,6 +756,13 @@ class Round:
                 tuple(worker for worker in live if worker not in self._open.by_worker),
             )
 
+    def recording(self, handle: Handle | None = None) -> Recording:
+        """Return a copy of the counts and times. Monitors have no handle."""
+        with self._lock:
+            if handle is not None:
+                self._check_open(handle)
+            return self.activity.copy(self._membership.all, bool(self._queue))
+
     def num_accumulated(self, handle: Handle) -> int:
         """Return the gradients in the open round."""
         with self._lock:
@@ -776,13 +789,13 @@ class Round:
             self._check_open(handle)
             if arrivals is not None:
                 arrivals.restart(self.step, self._open.num_gradients)
-            self.arrivals = arrivals
+            self.activity.arrivals = arrivals
 
     def arrival_times(self, handle: Handle) -> list[list[float]]:
         """Return the arrival times of the rounds recorded, oldest first."""
         with self._lock:
             self._check_open(handle)
-            return [] if self.arrivals is None else self.arrivals.times()
+            return [] if self.activity.arrivals is None else self.activity.arrivals.times()
 
     def snapshot(self, handle: Handle) -> Snapshot:
         """Return all that the round holds at this moment. Contributions are immutable, so it stays as it is."""
@@ -853,8 +866,7 @@ class Round:
             if members is not None:
                 self._membership.replace(members, log, deferred)
             self.publication.publish(snapshot.published_step)
-            if self.arrivals is not None:
-                self.arrivals.restart(self.step, self._open.num_gradients)
+            self.activity.restarted(self.step, self._open.num_gradients)
             self._serve()
 
     def discard(self, handle: Handle) -> int:
@@ -863,8 +875,7 @@ class Round:
             self._recover()
             self._check_open(handle)
             count, dropped = self._clear()
-            if self.arrivals is not None:
-                self.arrivals.restart(self.step, self._open.num_gradients)
+            self.activity.restarted(self.step, self._open.num_gradients)
             self._serve()  # what workers that have left had added is gone
         del dropped  # outside the lock: that may run the finalizer of a lent array
         return count

@@ -7,9 +7,10 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from gradquorum.core.errors import CancelledError, GradQuorumError
+from gradquorum.core.rounds.activity import TakeTimes
 from gradquorum.core.rounds.records import Batch
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.system.locks import AnyLock
@@ -78,6 +79,9 @@ class Ticket(Waiter, eq=False, kw_only=True):
     exact: bool
     batch: Batch | None = None
     """The round that it will deliver. Guarded by the round's lock until woken."""
+    called: float = field(default_factory=monotonic)
+    times: TakeTimes | None = None
+    """The record of its phases, if a round was detached for it. Guarded by the round's lock."""
 
     @property
     def decided(self) -> bool:

@@ -8,7 +8,8 @@ from typing import Any
 
 from gradquorum.core.errors import GradQuorumError, UnavailableError
 
-_PREFIX = "gradquorum:"
+PREFIX = "gradquorum:"
+"""Of the names and the namespaces of our actors."""
 _MAX_CONCURRENCY = 100_000
 """Each waiting take and each client's keepalive is a pending call."""
 ACTOR_OPTIONS = {
@@ -85,7 +86,7 @@ def actor_name(name: str) -> dict[str, str]:
 
     Our namespace is derived from the user's, which may be anonymous: Ray warns of detached actors in such a one.
     """
-    return {"name": _PREFIX + name, "namespace": f"{_PREFIX}{runtime_context().namespace}"}
+    return {"name": PREFIX + name, "namespace": f"{PREFIX}{runtime_context().namespace}"}
 
 
 def find_actor(name: str) -> Any:

@@ -14,7 +14,6 @@ from typing import Any, NoReturn
 import msgspec
 
 from gradquorum.core.errors import ClosedError, UnavailableError
-from gradquorum.core.rounds.records import Overview
 from gradquorum.core.system.clock import monotonic
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.system.threads import KeyLocks, after_other_threads
@@ -25,6 +24,7 @@ from gradquorum.targets.process.protocol.address import as_path, check_key, dial
 from gradquorum.targets.process.protocol.channel import ANSWER_SECONDS, AUTHENTICATE_SECONDS, BrokenChannel, Channel
 from gradquorum.targets.process.protocol.codec import FROM_SERVER, encode, encode_request, from_overviews, to_error
 from gradquorum.targets.process.protocol.reentrancy import check_outside
+from gradquorum.targets.status import Status
 
 _MAX_IDLE = 16
 _MAX_REPLY_BYTES = 1 << 30
@@ -77,8 +77,8 @@ def connect_to(address: str | os.PathLike[str], authkey: bytes | None) -> str:
     return path
 
 
-def fetch_overviews(address: str | os.PathLike[str]) -> dict[str, Overview]:
-    """Return a monitoring snapshot of each round of a server, by shared name.
+def fetch_status(address: str | os.PathLike[str]) -> Status:
+    """Return the status of all rounds of a server.
 
     Raises:
         UnavailableError: there is no server, or it rejects the key.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any
 
 import msgspec
@@ -14,9 +13,9 @@ from gradquorum.core.engine import available_engines
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError, ResourceExhaustedError
 from gradquorum.core.inputs.specs import DenseSpec, Options, RoundSpec, SparseSpec
 from gradquorum.core.inputs.staleness import from_words, to_words
-from gradquorum.core.rounds.records import Overview
 from gradquorum.targets.codec import from_text, from_worker, to_text, to_worker
 from gradquorum.targets.process.protocol import messages as m
+from gradquorum.targets.status import RoundStatus, Status
 
 FROM_CLIENT = msgspec.msgpack.Decoder(
     m.Hello
@@ -183,20 +182,22 @@ def from_json(text: str) -> RoundSpec:
 # Overviews
 
 
-def to_overviews(overviews: Mapping[str, Overview]) -> m.Overviews:
-    """Encode the monitoring snapshots of rounds, by shared name."""
+def to_overviews(status: Status) -> m.Overviews:
+    """Encode the status of a server."""
     rounds = []
-    for name, overview in overviews.items():
+    for name, (overview, recording, num_failed_saves, save_error) in status.rounds.items():
         workers, missing = tuple(map(to_worker, overview.workers)), tuple(map(to_worker, overview.missing))
-        rounds.append((to_text(name), overview._replace(workers=(), missing=()), workers, missing))
-    return m.Overviews(tuple(rounds))
+        overview, error = overview._replace(workers=(), missing=()), None if save_error is None else to_text(save_error)
+        rounds.append(m.RoundOverview(to_text(name), overview, workers, missing, recording, num_failed_saves, error))
+    return m.Overviews(tuple(rounds), {to_text(name): to_text(why) for name, why in status.unavailable.items()})
 
 
-def from_overviews(reply: m.Overviews) -> dict[str, Overview]:
+def from_overviews(reply: m.Overviews) -> Status:
     """Decode the result of `to_overviews`."""
-    return {
-        from_text(name): overview._replace(
-            workers=tuple(map(from_worker, workers)), missing=tuple(map(from_worker, missing))
-        )
-        for name, overview, workers, missing in reply.rounds
-    }
+    rounds = {}
+    for one in reply.rounds:
+        workers, missing = tuple(map(from_worker, one.workers)), tuple(map(from_worker, one.missing))
+        overview = one.overview._replace(workers=workers, missing=missing)
+        error = None if one.save_error is None else from_text(one.save_error)
+        rounds[from_text(one.shared_name)] = RoundStatus(overview, one.recording, one.num_failed_saves, error)
+    return Status(rounds, {from_text(name): from_text(why) for name, why in reply.unavailable.items()})

@@ -13,6 +13,7 @@ from typing import Annotated, Any
 from msgspec import Meta, Struct
 
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.rounds.activity import Recording
 from gradquorum.core.rounds.records import Overview
 
 VERSION = 2
@@ -328,11 +329,24 @@ class Reclaimed(_Message, tag=47):
     """Blocks that the server has freed."""
 
 
+class RoundOverview(_Message):
+    """Part of `Overviews`: a `RoundStatus`. Names need encoding, so the overview's workers travel beside it."""
+
+    shared_name: Text
+    overview: Overview
+    workers: tuple[Text, ...]
+    missing: tuple[Text, ...]
+    recording: Recording
+    num_failed_saves: Size
+    save_error: bytes | None
+
+
 class Overviews(_Message, tag=48):
     """Monitoring snapshots of all rounds."""
 
-    rounds: tuple[tuple[Text, Overview, tuple[Text, ...], tuple[Text, ...]], ...]
-    """Shared name, overview, and apart from it its `workers` and `missing`, whose names need encoding."""
+    rounds: tuple[RoundOverview, ...]
+    unavailable: dict[Text, bytes]
+    """The rounds that could not be restored, with the reason."""
 
 
 def check(condition: bool, words: str) -> None:

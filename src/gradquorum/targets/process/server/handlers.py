@@ -117,7 +117,7 @@ def _load_state(server: ServerContext, peer: Peer, message: m.LoadState) -> m.Re
 
 
 def _get_overviews(server: ServerContext, peer: Peer, message: m.GetOverviews) -> m.Overviews:
-    return to_overviews({hosted.shared_name: hosted.round.overview() for hosted in server.rounds.all()})
+    return to_overviews(server.rounds.status())
 
 
 HANDLERS: dict[type, Callable[[ServerContext, Peer, Any], Any]] = {

@@ -18,7 +18,6 @@ from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.background import background
-from gradquorum.core.system.clock import monotonic
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.targets.codec import from_worker
 from gradquorum.targets.interface import PRIVATE
@@ -27,9 +26,8 @@ from gradquorum.targets.local import LocalTarget
 from gradquorum.targets.process.protocol.reentrancy import is_inside, log_discarded
 from gradquorum.targets.process.server.checkpoints import Checkpoints, RoundFile
 from gradquorum.targets.process.server.journal import JournalCompactor
+from gradquorum.targets.status import SaveLog, Status
 
-_FAILURE_SECONDS = 60.0
-"""Interval between log lines about a round that still cannot be saved."""
 _DISCARDED = "%d gradients were discarded: the round %s ended with its last handle, which nobody had closed"
 
 _logger = logging.getLogger("gradquorum")
@@ -73,8 +71,7 @@ class HostedRound:
         self.has_lost_client = False
         """Whether a process has died that had a handle."""
         self.closed = False
-        self._log_failure_at: float | None = None
-        """When to log the next failure to save the round; None if the last time went well."""
+        self.saves = SaveLog(shared_name)
         self.leases = LeaseTable()
 
         if file is not None and file.exists:
@@ -97,16 +94,22 @@ class HostedRound:
         """Save the round if it has changed; False if it is not kept.
 
         Raises:
-            GradQuorumError: it could not be saved.
+            GradQuorumError: it could not be saved. That has been counted and logged.
         """
         if self.file is None:
             return False
         try:
             self.file.save(self.host, self.own_handle)
-        except GradQuorumError:
+        except ClosedError:
+            raise
+        except GradQuorumError as error:
+            self.saves.failed(error)
             raise
         except Exception as error:  # whatever it is, the round is as good as before
-            raise GradQuorumError(f"the round {self.shared_name!r} could not be saved: {error}") from error
+            failure = GradQuorumError(f"the round {self.shared_name!r} could not be saved: {error}")
+            self.saves.failed(failure)
+            raise failure from error
+        self.saves.succeeded()
         self._merge_journaled(self.file)
         return True
 
@@ -121,20 +124,11 @@ class HostedRound:
         return is_saved
 
     def try_to_save(self) -> bool:
-        """Save the round; on failure return False and log the error, at most once a minute."""
+        """Save the round as `save` does, but return False if that fails."""
         try:
-            is_saved = self.save()
-        except ClosedError:  # closed meanwhile: nothing is left to save
+            return self.save()
+        except GradQuorumError:  # also if it was closed meanwhile: then nothing is left to save
             return False
-        except GradQuorumError as error:
-            if monotonic() >= (self._log_failure_at or 0.0):
-                _logger.error("%s", error)
-                self._log_failure_at = monotonic() + _FAILURE_SECONDS
-            return False
-        if self._log_failure_at is not None:
-            self._log_failure_at = None
-            _logger.warning("the round %r can be saved again", self.shared_name)
-        return is_saved
 
 
 class RoundRegistry:
@@ -144,6 +138,8 @@ class RoundRegistry:
         self._checkpoints = checkpoints
         self._lock = new_rlock()
         self._rounds: dict[str, HostedRound] = {}
+        self._unrestored: dict[str, tuple[RoundFile, str]] = {}
+        """The rounds whose checkpoint could not be loaded, with the reason."""
         self._closed = False
         self.dropped: SimpleQueue[tuple[HostedRound, Handle]] = SimpleQueue()
         """Handles that were garbage-collected. `put` is one C call, so finalizers may use it."""
@@ -164,6 +160,7 @@ class RoundRegistry:
             is_new = hosted is None or hosted.own_handle.closed  # the latter if Ctrl-C has cut its close off
             if hosted is None or is_new:
                 hosted = self._rounds[shared_name] = self._new(shared_name, spec, create)
+                self._unrestored.pop(shared_name, None)
             elif spec is not None:
                 hosted.spec.check_same(shared_name, spec)
             handle = hosted.round.open()
@@ -201,6 +198,16 @@ class RoundRegistry:
                     self._rounds[shared_name] = HostedRound(shared_name, file.spec(), file)
                 except GradQuorumError as error:
                     _logger.error("the round %r is not restored: %s", shared_name, error)
+                    self._unrestored[shared_name] = file, str(error)
+
+    def status(self) -> Status:
+        """Return the status of all rounds. One that was not restored is listed until it is, or its file is gone."""
+        with self._lock:
+            rounds, unrestored = self.all(), self._unrestored.copy()
+        return Status(
+            {hosted.shared_name: hosted.saves.status_of(hosted.round) for hosted in rounds},
+            {name: f"it could not be restored: {why}" for name, (file, why) in unrestored.items() if file.exists},
+        )
 
     def close(self, hosted: HostedRound, handle: Handle, *, for_all: bool = False) -> int:
         """Close a handle, and with the last one the round; return how many gradients that discarded."""
@@ -316,7 +323,6 @@ class RoundRegistry:
             except ClosedError:  # closed meanwhile: nothing is left to save
                 is_saved = False
             except GradQuorumError as reason:
-                _logger.error("%s", reason)
                 is_saved, error = False, error or reason
             discarded = hosted.round.close(hosted.own_handle, for_all=True)
             count += 0 if is_saved else discarded

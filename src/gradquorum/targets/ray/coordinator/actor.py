@@ -26,6 +26,7 @@ from gradquorum.targets.ray.coordinator.recovery import Recovery
 from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.coordinator.take import TakeQueue
 from gradquorum.targets.ray.protocol.messages import Abandoned, Failure, Opened, Resumed, Void
+from gradquorum.targets.status import RoundStatus
 
 C = TypeVar("C", bound=Callable[..., Coroutine[Any, Any, Any]])
 
@@ -105,6 +106,10 @@ class Coordinator:
     async def wait_for_death(self) -> None:
         """Never return: the call fails when this actor dies, which tells a shard."""
         await asyncio.Event().wait()
+
+    async def status(self) -> RoundStatus | str | None:
+        """Tell a monitor the status of the round, or why it is not running; None if it has been closed."""
+        return None if self._is_over and not self.recovery.is_lost else self.recovery.status()
 
     async def open(self, token: bytes, keepalive: list[Any], number: int, spec: RoundSpec | None) -> Any:
         """Give a process a handle, as `Opened`."""

@@ -23,6 +23,7 @@ from gradquorum.core.system.locks import new_lock
 from gradquorum.targets.checkpoint_folder import file_name, is_same_file, remove_durably, try_lock
 from gradquorum.targets.ray.coordinator.committed import CommittedState
 from gradquorum.targets.ray.protocol.messages import TakeKey
+from gradquorum.targets.status import SaveLog
 
 _DELIVERED = "delivered"
 _TOKEN_BYTES = 16
@@ -45,6 +46,7 @@ class CheckpointFile:
             raise InvalidArgumentError(f"folder: expected one that can be made: {error}") from error
         self._path = os.path.join(folder, file_name(shared_name))
         self._lock_path = os.path.join(folder, file_name(shared_name, ".lock"))
+        self.saves = SaveLog(shared_name)
         self.io_lock = asyncio.Lock()
         """Serializes saves and loads in the coordinator's event loop."""
         self._lock = new_lock()
@@ -163,6 +165,7 @@ class CheckpointWriter:
             if not self._keeper.closed:
                 await asyncio.sleep(_NOTICE_SECONDS)  # time to notice a dead shard, which closes the keeper
             if not self._keeper.closed:
+                self._checkpoint.saves.failed(error)
                 raise UnavailableError(f"{error}. The call took effect in memory only", outcome_known=False) from error
             return False
 
@@ -181,6 +184,7 @@ class CheckpointWriter:
         loop = asyncio.get_running_loop()
         await loop.run_in_executor(self._threads, self._write_snapshot, snapshot, self._committed.delivered)
         self.version = version
+        self._checkpoint.saves.succeeded()
         return True
 
     def _write_snapshot(self, snapshot: Snapshot, delivered: Sequence[TakeKey]) -> None:

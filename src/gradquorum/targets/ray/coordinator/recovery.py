@@ -24,6 +24,7 @@ from gradquorum.targets.ray.coordinator.committed import CommittedState
 from gradquorum.targets.ray.coordinator.reducers import RemoteCompactor, RemoteReducer, Shards
 from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.protocol.messages import Key, Void
+from gradquorum.targets.status import RoundStatus
 
 _RETRY_SECONDS = 0.1
 _RETRIES_PER_LOOKUP = 10
@@ -119,11 +120,22 @@ class Recovery:
         async def begin() -> None:
             try:
                 await beginning
-            except Exception:
+            except Exception as error:
+                _logger.error("the round could not be started or restored: %s", error)
                 self.is_lost = True
                 raise
 
         self._beginning = asyncio.ensure_future(begin())
+
+    def status(self) -> RoundStatus | str:
+        """Return the status of the round, or why it is not running. Never waits."""
+        if self._beginning is None or not self._beginning.done():
+            return f"it is recovering: {self.reason}" if self._has_begun or was_restarted() else "it is starting"
+        if self.is_lost:
+            return f"it could not be started or restored: {self._beginning.exception()}"
+        if self.checkpoint is None:
+            return RoundStatus(self.host.round.overview(), self.host.round.recording(), 0, None)
+        return self.checkpoint.saves.status_of(self.host.round)
 
     @property
     def is_new(self) -> bool:

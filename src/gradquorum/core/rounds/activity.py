@@ -1,0 +1,196 @@
+"""The counts and times that a round keeps for monitoring. `stats.py` turns them into figures.
+
+Recording is on the path of every apply and take, so it only reads the clock and appends. It follows a commit and is no
+part of it: a Ctrl-C at that instant can cost one record, but never a gradient. All times are on the monotonic clock of
+the round's host.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+
+from msgspec import Struct
+
+from gradquorum.core.rounds.arrivals import Arrivals
+from gradquorum.core.rounds.membership import Worker
+from gradquorum.core.system.clock import monotonic
+from gradquorum.core.values.receipts import STATUSES, ApplyStatus
+from gradquorum.core.values.text import to_worker
+
+MAX_WORKERS = 4096
+"""With more names, the half that has been silent for longest is forgotten. The totals still include it."""
+RECENT_GRADIENTS = 64
+"""Of each worker."""
+RECENT_STEPS = 128
+_NO_COUNTS = {status.value: 0 for status in STATUSES}
+
+Event = tuple[float | None, float, str]
+"""One gradient: when its step began (None if that is forgotten), when it arrived, and the value of its status."""
+
+
+class TakeTimes(Struct, array_like=True, gc=False):
+    """The phases of one step: its take was called, got its quorum and was delivered; the next step was published."""
+
+    step: int
+    called: float
+    detached: float
+    delivered: float | None = None
+    published: float | None = None
+
+
+class WorkerRecord(Struct, array_like=True, gc=False):
+    """A copy of one worker's history."""
+
+    name: bytes
+    """As `to_worker` encodes it."""
+    counts: dict[str, int]
+    joined: float | None
+    events: list[Event]
+    is_live: bool
+
+
+class Recording(Struct, array_like=True, gc=False):
+    """A copy of a round's activity, in a form that every target can send."""
+
+    now: float
+    is_waiting: bool
+    """Whether a take waits for gradients."""
+    counts: dict[str, int]
+    """Gradients of workers that are unnamed or forgotten, by the value of their status."""
+    workers: list[WorkerRecord]
+    """In the order in which they appeared."""
+    starts: list[float]
+    """When the recent steps began, in any order."""
+    takes: list[TakeTimes]
+    """The recent ones, oldest first."""
+    num_takes: int
+    wait_seconds: float
+    merge_seconds: float
+    update_seconds: float
+
+
+class _History:
+    __slots__ = ("counts", "events", "joined")
+
+    def __init__(self, joined: float | None) -> None:
+        self.counts = _NO_COUNTS.copy()
+        self.events: deque[Event] = deque(maxlen=RECENT_GRADIENTS)
+        self.joined = joined
+        """None if it came with its first gradient."""
+
+    def last_seen(self) -> float:
+        return self.events[-1][1] if self.events else self.joined or 0.0
+
+
+class Activity:
+    """The activity of one round, in bounded memory. Guarded by the lock of that round.
+
+    A step begins when it is published; until then, and in programs that never publish, when the round reached it.
+    """
+
+    __slots__ = (
+        "_expired_seconds", "_forgotten", "_histories", "_merge_seconds", "_num_takes", "_published_step", "_starts",
+        "_takes", "_update_seconds", "_updating", "_wait_seconds", "arrivals",
+    )  # fmt: skip
+
+    def __init__(self) -> None:
+        self.arrivals: Arrivals | None = None
+        """The arrival times of whole rounds, if somebody asked for them."""
+        self._histories: dict[Worker | None, _History] = {}
+        self._forgotten = _NO_COUNTS.copy()
+        self._starts = [(0, monotonic())] * RECENT_STEPS
+        """A step and when it began, at the index ``step % RECENT_STEPS``."""
+        self._published_step: int | None = None
+        self._takes: deque[TakeTimes] = deque(maxlen=RECENT_STEPS)
+        self._updating: TakeTimes | None = None
+        """The take that was delivered last, until the step after it is published."""
+        self._expired_seconds = 0.0
+        """The waits of the takes that timed out since the last quorum. They belong to the step that is open."""
+        self._num_takes = 0
+        self._wait_seconds = self._merge_seconds = self._update_seconds = 0.0
+
+    # Workers
+
+    def joined(self, worker: Worker) -> None:
+        """Record a worker that may not have sent anything yet."""
+        if worker not in self._histories:
+            self._add(worker, monotonic())
+
+    def judged(self, worker: Worker | None, status: ApplyStatus, step: int, lag: int) -> None:
+        """Record a gradient that was judged at a step, and was so many steps late."""
+        try:
+            history = self._histories[worker]
+        except KeyError:
+            history = self._add(worker, None)
+        value, local_step = status._value_, step - lag  # `value` is a slow property, and so is the hash of a status
+        history.counts[value] += 1
+        known, start = self._starts[local_step % RECENT_STEPS]
+        history.events.append((start if known == local_step else None, monotonic(), value))
+        if self.arrivals is not None and (status is ApplyStatus.ACCEPTED or status is ApplyStatus.STALE):
+            self.arrivals.record(step if status is ApplyStatus.ACCEPTED else local_step)
+
+    def _add(self, worker: Worker | None, joined: float | None) -> _History:
+        if len(self._histories) >= MAX_WORKERS:
+            histories = self._histories.copy()
+            for name in sorted(histories, key=lambda name: histories[name].last_seen())[: MAX_WORKERS // 2]:
+                if self._histories.pop(name, None) is not None:
+                    for value, count in histories[name].counts.items():
+                        self._forgotten[value] += count
+        return self._histories.setdefault(worker, _History(joined))
+
+    # Steps
+
+    def expired(self, called: float) -> None:
+        """Record that a take has timed out."""
+        self._expired_seconds += monotonic() - called
+
+    def detached(self, step: int, called: float, num_here: int) -> TakeTimes:
+        """Record that a take has got the round of a step, and that the next begins with so many gradients."""
+        now = monotonic()
+        called -= self._expired_seconds
+        self._expired_seconds = 0.0
+        times = TakeTimes(step, called, now)
+        self._takes.append(times)
+        self._num_takes += 1
+        self._wait_seconds += now - called
+        self._starts[(step + 1) % RECENT_STEPS] = step + 1, now
+        if self.arrivals is not None:
+            self.arrivals.begin(step + 1, num_here)
+        return times
+
+    def delivered(self, times: TakeTimes) -> None:
+        """Record that a take returns its result."""
+        times.delivered = now = monotonic()
+        self._merge_seconds += now - times.detached
+        self._updating = times
+
+    def published(self, step: int) -> None:
+        """Record the publication of a step. If it follows the take that was delivered last, that ends an update."""
+        if step == self._published_step:
+            return
+        now, times = monotonic(), self._updating
+        self._published_step, self._updating = step, None
+        self._starts[step % RECENT_STEPS] = step, now
+        if times is not None and times.delivered is not None and step == times.step + 1:
+            times.published = now
+            self._update_seconds += now - times.delivered
+
+    def restarted(self, step: int, num_here: int) -> None:
+        """Record that a step begins anew, with so many gradients: it was set, restored or emptied."""
+        self._starts[step % RECENT_STEPS] = step, monotonic()
+        if self.arrivals is not None:
+            self.arrivals.restart(step, num_here)
+
+    def copy(self, members: dict[Worker, bool], is_waiting: bool) -> Recording:
+        """Return all that is recorded, given which workers are live and whether a take waits."""
+        counts, workers = self._forgotten.copy(), []
+        for name, history in self._histories.copy().items():
+            if name is None:
+                counts = {value: count + history.counts[value] for value, count in counts.items()}
+            else:
+                copies = history.counts.copy(), history.joined, list(history.events)
+                workers.append(WorkerRecord(to_worker(name), *copies, members.get(name, False)))
+        starts = [start for _, start in self._starts]
+        takes = [times.__copy__() for times in list(self._takes)]  # type: ignore[attr-defined]
+        seconds = self._wait_seconds, self._merge_seconds, self._update_seconds
+        return Recording(monotonic(), is_waiting, counts, workers, starts, takes, self._num_takes, *seconds)

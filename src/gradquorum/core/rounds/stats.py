@@ -1,0 +1,257 @@
+"""The statistics of a round and its workers, computed from a `Recording` by whoever asked for it."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from types import MappingProxyType
+from typing import NamedTuple
+
+from gradquorum.core.rounds.activity import Recording, WorkerRecord
+from gradquorum.core.values.text import from_worker, worker_label
+
+_SILENT_SECONDS = 1.0
+"""A gradient that is overdue for less is not held against its worker: any worker has such pauses."""
+_MAX_NAME = 40
+"""Characters of a name that a table shows."""
+
+
+@dataclass(frozen=True)
+class WorkerStats:
+    """The gradients of one named worker.
+
+    The *delay* of a gradient is the time from the publication of its `local_step` to its arrival; if that step was
+    never published, from when the round reached it. If the step is more than 128 steps old, the delay counts from the
+    worker's previous gradient.
+
+    Attributes:
+        name: of the worker.
+        accepted: its gradients that were accepted.
+        stale: those that were dropped as stale.
+        other: those that were deferred, skipped, refused or duplicates.
+        median_delay: seconds, over its last 64 gradients; None if there is none.
+        p95_delay: their 95th percentile.
+        last_heard: seconds since its last gradient; None if it has sent none.
+        overdue: seconds for which it has sent nothing although a newer step has begun; 0 if it has left. The time does
+            not run while no take waits and nobody else sends.
+    """
+
+    name: int | str
+    accepted: int
+    stale: int
+    other: int
+    median_delay: float | None
+    p95_delay: float | None
+    last_heard: float | None
+    overdue: float
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether it is overdue by more than a second and more than its median delay, as a worker is that hangs."""
+        return self.overdue > max(_SILENT_SECONDS, self.median_delay or 0.0)
+
+
+@dataclass(frozen=True)
+class Stats:
+    """A snapshot of the statistics of a round since it was made. Printed, it is a table with the slowest worker first.
+
+    Attributes:
+        accepted: gradients with that `ApplyStatus`, of all workers, named or not; and so the next five.
+        stale: see `accepted`.
+        duplicate: see `accepted`.
+        skipped: see `accepted`.
+        refused: see `accepted`.
+        deferred: see `accepted`.
+        num_takes: takes that have got their quorum.
+        wait_seconds: the total time that they waited for it.
+        merge_seconds: the total time from the quorum to the delivery of the result, with its transport.
+        update_seconds: the total time from a delivery to the publication of the next step; 0 if nobody publishes.
+        steps_per_second: over the last 128 takes; it falls while no take gets its quorum.
+        ranking: the named workers, slowest first: by median delay, a silent one by how long it is overdue.
+    """
+
+    accepted: int
+    stale: int
+    duplicate: int
+    skipped: int
+    refused: int
+    deferred: int
+    num_takes: int
+    wait_seconds: float
+    merge_seconds: float
+    update_seconds: float
+    steps_per_second: float
+    ranking: tuple[WorkerStats, ...]
+
+    @property
+    def workers(self) -> Mapping[int | str, WorkerStats]:
+        """The named workers by name, slowest first. Beyond 4,096, those not heard from for longest are left out."""
+        return MappingProxyType({worker.name: worker for worker in self.ranking})
+
+    @property
+    def slowest(self) -> WorkerStats | None:
+        """The slowest worker; None until one has sent a gradient or is silent."""
+        return self.ranking[0] if self.ranking and _slowness(self.ranking[0]) >= 0 else None
+
+    @property
+    def num_gradients(self) -> int:
+        """All gradients that were judged, without duplicates."""
+        return self.accepted + self.stale + self.skipped + self.refused + self.deferred
+
+    @property
+    def stale_share(self) -> float:
+        """`stale` / `num_gradients`; 0 if there are none."""
+        return self.stale / max(self.num_gradients, 1)
+
+    def __str__(self) -> str:
+        return "\n".join(table_lines(self))
+
+
+class Gradient(NamedTuple):
+    """The times of one gradient."""
+
+    start: float
+    """From when its delay counts."""
+    arrival: float
+    status: str
+
+
+def gradients_of(worker: WorkerRecord) -> Iterator[Gradient]:
+    """Yield the recent gradients of a worker whose delay is known, oldest first. None begins before it joined."""
+    previous = worker.joined if sum(worker.counts.values()) == len(worker.events) else None
+    for start, arrival, status in worker.events:
+        start = previous if start is None else max(start, worker.joined or start)
+        if start is not None and status != "duplicate":
+            yield Gradient(start, arrival, status)
+        previous = arrival
+
+
+def due_since(worker: WorkerRecord, starts: Sequence[float]) -> float | None:
+    """Return since when a worker's next gradient is due, given the sorted starts of the recent steps; else None."""
+    if not worker.is_live:
+        return None
+    if not worker.events:
+        return worker.joined
+    last = worker.events[-1][1]
+    place = bisect_right(starts, last)
+    if place == 0 or worker.events[-1][2] == "stale":  # it had a newer step to go on with at once
+        return last
+    return starts[place] if place < len(starts) else None
+
+
+def last_activity(recording: Recording) -> float:
+    """Return the present if a take waits, else the arrival of the last named gradient; 0 if there is none."""
+    if recording.is_waiting:
+        return recording.now
+    return max((worker.events[-1][1] for worker in recording.workers if worker.events), default=0.0)
+
+
+def summarize(recording: Recording) -> Stats:
+    """Return the statistics of a recording."""
+    starts, until = sorted(recording.starts), last_activity(recording)
+    workers = [_worker_stats(worker, starts, until, recording.now) for worker in recording.workers]
+    counts = recording.counts
+    return Stats(
+        **{status: counts[status] + sum(worker.counts[status] for worker in recording.workers) for status in counts},
+        num_takes=recording.num_takes,
+        wait_seconds=recording.wait_seconds,
+        merge_seconds=recording.merge_seconds,
+        update_seconds=recording.update_seconds,
+        steps_per_second=_steps_per_second(recording),
+        ranking=tuple(sorted(workers, key=_slowness, reverse=True)),
+    )
+
+
+def _worker_stats(worker: WorkerRecord, starts: Sequence[float], until: float, now: float) -> WorkerStats:
+    delays = sorted(gradient.arrival - gradient.start for gradient in gradients_of(worker))
+    accepted, stale, due = worker.counts["accepted"], worker.counts["stale"], due_since(worker, starts)
+    return WorkerStats(
+        name=from_worker(worker.name),
+        accepted=accepted,
+        stale=stale,
+        other=sum(worker.counts.values()) - accepted - stale,
+        median_delay=_percentile(delays, 50),
+        p95_delay=_percentile(delays, 95),
+        last_heard=now - worker.events[-1][1] if worker.events else None,
+        overdue=0.0 if due is None else max(until - due, 0.0),
+    )
+
+
+def _percentile(ascending: Sequence[float], percent: int) -> float | None:
+    """Return a percentile by the nearest rank."""
+    return ascending[math.ceil(len(ascending) * percent / 100) - 1] if ascending else None
+
+
+def _slowness(worker: WorkerStats) -> float:
+    if worker.is_silent:
+        return worker.overdue
+    return -1.0 if worker.median_delay is None else worker.median_delay
+
+
+def _steps_per_second(recording: Recording) -> float:
+    takes = recording.takes
+    if len(takes) < 2 or takes[-1].detached == takes[0].detached:
+        return 0.0
+    while_running = (len(takes) - 1) / (takes[-1].detached - takes[0].detached)
+    return min(while_running, len(takes) / (recording.now - takes[0].detached))
+
+
+# As text
+
+
+def duration(seconds: float | None) -> str:
+    """Return a duration with its unit, or a dash for None."""
+    if seconds is None:
+        return "-"
+    number, unit = (seconds, "s") if seconds >= 1 else (seconds * 1000, "ms")
+    return f"{number:,.{2 if number < 1 else 1 if number < 100 else 0}f} {unit}"
+
+
+def short_label(worker: int | str) -> str:
+    """Return the label of a worker, without its middle if it is too long for a table."""
+    label, half = worker_label(worker), _MAX_NAME // 2 - 1
+    return label if len(label) <= _MAX_NAME else f"{label[:half]}...{label[-half + 1 :]}"
+
+
+def why_slow(worker: WorkerStats) -> str:
+    """Return the figure by which a worker is ranked, in words."""
+    if worker.is_silent:
+        return f"silent for {duration(worker.overdue)}"
+    return f"median delay {duration(worker.median_delay)}"
+
+
+def table_lines(stats: Stats, max_workers: int | None = None) -> list[str]:
+    """Return the totals and a table of the slowest workers, as printable lines."""
+    rate = f"{stats.num_takes:,} steps, {stats.steps_per_second:,.1f} steps/s"
+    lines = [f"{rate}; {stats.stale:,} of {stats.num_gradients:,} gradients stale ({stats.stale_share:.0%})"]
+    lines[0] += "".join(
+        f", {count:,} {status}"
+        for status in ("deferred", "skipped", "refused", "duplicate")
+        if (count := getattr(stats, status))
+    )
+    if stats.num_takes:
+        phases = {"wait": stats.wait_seconds, "merge": stats.merge_seconds, "update": stats.update_seconds}
+        means = [f"{phase} {duration(seconds / stats.num_takes)}" for phase, seconds in phases.items()]
+        lines.append(f"mean step: {', '.join(means)}")
+    if stats.slowest is not None:
+        lines.append(f"slowest worker: {short_label(stats.slowest.name)} ({why_slow(stats.slowest)})")
+    shown = stats.ranking[:max_workers]
+    if shown:
+        rows = [HEADINGS, *map(table_row, shown)]
+        first, *widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+        lines += ["  ".join([name.ljust(first), *map(str.rjust, cells, widths)]) for name, *cells in rows]
+    if len(shown) < len(stats.ranking):
+        lines.append(f"and {len(stats.ranking) - len(shown):,} faster workers")
+    return lines
+
+
+HEADINGS = ("worker", "accepted", "stale", "median delay", "p95 delay", "last heard")
+
+
+def table_row(worker: WorkerStats) -> tuple[str, ...]:
+    """Return the cells of a worker, in the order of `HEADINGS`."""
+    heard = "never" if worker.last_heard is None else f"{duration(worker.last_heard)} ago"
+    delays = duration(worker.median_delay), duration(worker.p95_delay)
+    return short_label(worker.name), f"{worker.accepted:,}", f"{worker.stale:,}", *delays, heard

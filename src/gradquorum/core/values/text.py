@@ -1,0 +1,57 @@
+"""Strings and worker names as bytes, and as text that is safe to show.
+
+They travel as bytes, because msgpack holds neither lone surrogates nor integers beyond 64 bits.
+"""
+
+from __future__ import annotations
+
+
+def to_text(text: str) -> bytes:
+    """Encode a string as UTF-8, lone surrogates included."""
+    return text.encode("utf-8", "surrogatepass")
+
+
+def from_text(text: bytes) -> str:
+    """Decode the result of `to_text`.
+
+    Raises:
+        UnicodeDecodeError: the bytes are malformed (a ValueError).
+    """
+    return text.decode("utf-8", "surrogatepass")
+
+
+def to_worker(worker: int | str) -> bytes:
+    """Encode a worker's name. A prefix keeps the integer 1 apart from the string "1"."""
+    return b"s" + to_text(worker) if isinstance(worker, str) else b"i%x" % worker
+
+
+def from_worker(worker: bytes) -> int | str:
+    """Decode the result of `to_worker`.
+
+    Raises:
+        ValueError: the bytes are malformed.
+    """
+    kind, rest = worker[:1], worker[1:]
+    if kind == b"s":
+        return from_text(rest)
+    if kind != b"i":
+        raise ValueError("a worker is an integer or a text")
+    return int(rest, 16)
+
+
+def in_digits(number: int) -> str:
+    """Return a number as text; Python refuses to write very long ones in decimal."""
+    return str(number) if number.bit_length() <= 1024 else hex(number)
+
+
+def printable(text: str) -> str:
+    """Return a text as it is, or quoted and escaped if it has control characters."""
+    return text if text.isprintable() else ascii(text)
+
+
+def worker_label(worker: int | str) -> str:
+    """Return a worker's name as printable text. Different workers have different labels, and none begins with "("."""
+    if not isinstance(worker, str):
+        return in_digits(worker)
+    is_ambiguous = not worker or worker[0] in "'\"(" or worker.lstrip("-").isdigit() or worker.startswith(("0x", "-0x"))
+    return ascii(worker) if is_ambiguous else printable(worker)

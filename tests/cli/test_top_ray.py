@@ -1,0 +1,53 @@
+"""``gradquorum top --address ray``."""
+
+import json
+import os
+
+import pytest
+
+import gradquorum as gq
+from gradquorum.cli import main
+from gradquorum.ray import Target
+from gradquorum.targets.ray.client.status import fetch_status
+from gradquorum.targets.ray.local_cluster import confined
+from tests import terminal
+from tests.support import accept, wait_until
+
+pytestmark = [pytest.mark.ray, pytest.mark.slow]
+
+
+def test_top_in_a_terminal_names_the_slow_one_of_four_within_five_seconds(ray_cluster):
+    acc = gq.SparseConditionalAccumulator("float32", (5, 1), "watched", target="ray")
+    with terminal.training(acc), confined():
+        assert terminal.watch("ray", RAY_ADDRESS=ray_cluster.get_runtime_context().gcs_address) < 5
+    wait_until(lambda: "watched" not in {**fetch_status().rounds, **fetch_status().unavailable}, "the round's end")
+
+
+def test_top_shows_a_save_that_failed_until_one_succeeds(ray_cluster, tmp_path, capsys):
+    def seen():
+        assert main(["top", "--address", "ray", "--json"]) == 0
+        status = json.loads(capsys.readouterr().out)
+        assert not [name for name in [*status["rounds"], *status["unavailable"]] if ":shard:" in name]
+        return status["rounds"]["durable"]
+
+    target = Target(durability="checkpoint", folder=tmp_path / "rounds")
+    acc = gq.SparseConditionalAccumulator("float32", (5, 1), "durable", target=target)
+    try:
+        os.rename(tmp_path / "rounds", tmp_path / "away")
+        with pytest.raises(gq.UnavailableError, match="could not be saved"):
+            acc.publish()
+        assert "could not be saved" in seen()["save_error"]
+        os.rename(tmp_path / "away", tmp_path / "rounds")
+        accept(acc, [0], [1.0], worker="a")
+        assert [seen()[key] for key in ("save_error", "num_failed_saves", "slowest")] == [None, 1, "a"]
+    finally:
+        acc.close(for_all=True)
+
+
+def test_top_starts_no_cluster(monkeypatch, capsys):
+    ray = pytest.importorskip("ray")
+    monkeypatch.setattr(ray, "is_initialized", lambda: False)
+    monkeypatch.setattr(ray, "init", lambda **_: pytest.fail("ray.init was called"))
+    monkeypatch.setenv("RAY_ADDRESS", "local")
+    assert main(["top", "--address", "ray"]) == 1
+    assert "expected the address of a running cluster" in capsys.readouterr().err

@@ -1,0 +1,155 @@
+"""The times of `stats()` and of the report, on a clock that the test sets."""
+
+import types
+
+import pytest
+
+import gradquorum as gq
+from gradquorum.core.rounds import activity
+from gradquorum.core.rounds.waiters import Ticket
+from tests.support import apply, round_of
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = types.SimpleNamespace(now=100.0)
+    monkeypatch.setattr(activity, "monotonic", lambda: clock.now)
+    return clock
+
+
+@pytest.fixture
+def acc(clock):
+    with gq.SparseConditionalAccumulator("float32", (5, 1)) as acc:
+        acc.set_global_step(1)
+        acc.publish()
+        yield acc
+
+
+def send(acc, worker, step=None):
+    return apply(acc, [0], [1.0], worker=worker, local_step=step)
+
+
+def enqueue(acc, clock, num_required):
+    ticket = Ticket(acc._target._handle, num_required=num_required, exact=False, called=clock.now)
+    round_of(acc).enqueue(ticket)
+    return ticket
+
+
+def test_delay_counts_from_the_publication_of_the_gradients_own_step(acc, clock):
+    clock.now += 1
+    send(acc, "fast", 1)
+    acc.take_grad(1)
+    clock.now += 10  # the update
+    acc.publish()
+    clock.now += 1
+    acc.publish()  # the same step again
+    send(acc, "fast", 2)
+    send(acc, "slow", 1)
+    clock.now += 3
+    slow, fast = acc.stats().ranking
+    assert (slow.name, slow.median_delay, slow.last_heard) == ("slow", 12, 3)
+    assert (fast.median_delay, fast.p95_delay) == (1, 1)
+
+
+def test_delay_counts_from_the_take_if_nobody_publishes(acc, clock):
+    clock.now += 50
+    send(acc, None)
+    acc.take_grad(1)
+    clock.now += 2
+    send(acc, "a")
+    assert acc.stats().workers["a"].median_delay == 2
+
+
+def test_delay_begins_no_earlier_than_the_worker_joined(acc, clock):
+    clock.now += 50
+    acc.worker("a")
+    clock.now += 2
+    send(acc, "a", 1)
+    assert acc.stats().workers["a"].median_delay == 2
+
+
+def test_percentiles_are_those_of_the_last_64_gradients(acc, clock):
+    for delay in [1000] * 70 + list(range(1, 65)):
+        clock.now += delay
+        send(acc, "a")
+        acc.take_grad(1)
+    worker = acc.stats().workers["a"]
+    assert (worker.accepted, worker.median_delay, worker.p95_delay) == (134, 32, 61)
+
+
+def test_worker_that_is_hundreds_of_steps_late_has_its_whole_delay(acc, clock):
+    acc.worker("slow")
+    for _ in range(3):
+        step = acc.global_step
+        for _ in range(300):
+            clock.now += 1
+            send(acc, "fast")
+            acc.take_grad(1)
+        send(acc, "slow", step)
+    slowest = acc.stats().slowest
+    assert (slowest.name, slowest.stale, slowest.median_delay) == ("slow", 3, 300)
+
+
+def test_phases_of_a_step_include_the_takes_that_timed_out_before(acc, clock):
+    round_ = round_of(acc)
+    ticket = enqueue(acc, clock, 1)
+    clock.now += 1
+    round_.expire(ticket)
+    ticket = enqueue(acc, clock, 1)
+    clock.now += 2
+    send(acc, "a")
+    clock.now += 4
+    round_.deliver(ticket)
+    clock.now += 8
+    acc.publish()
+    stats = acc.stats()
+    assert (stats.num_takes, stats.wait_seconds, stats.merge_seconds, stats.update_seconds) == (1, 3, 4, 8)
+
+
+def test_steps_per_second_fall_when_the_steps_stop(acc, clock):
+    for _ in range(5):
+        clock.now += 0.25
+        send(acc, "a")
+        acc.take_grad(1)
+    assert acc.stats().steps_per_second == 4
+    clock.now += 99
+    assert acc.stats().steps_per_second == 0.05
+
+
+@pytest.mark.parametrize("has_sent", [True, False])
+def test_worker_that_hangs_is_the_slowest_until_it_leaves(acc, clock, has_sent):
+    hung = acc.worker("hung")
+    if has_sent:
+        send(acc, "hung")
+        acc.take_grad(1)
+    for _ in range(10):
+        clock.now += 0.5
+        send(acc, "busy")
+        acc.take_grad(1)
+    assert "slowest worker: hung (silent for " in str(acc.stats())
+    hung.leave()
+    assert acc.stats().slowest.name == "busy"
+
+
+def test_worker_that_a_take_waits_for_is_the_slowest_but_nobody_is_silent_after_the_training(acc, clock):
+    send(acc, "hung")
+    clock.now += 0.5
+    send(acc, "done")
+    acc.take_grad(2)
+    clock.now += 60
+    assert [(worker.name, worker.overdue) for worker in acc.stats().ranking] == [("done", 0), ("hung", 0)]
+    enqueue(acc, clock, 2)
+    send(acc, "done")
+    clock.now += 60
+    assert [(worker.name, worker.overdue) for worker in acc.stats().ranking] == [("hung", 120), ("done", 0)]
+
+
+def test_endless_names_are_forgotten_but_not_their_gradients_nor_a_worker_that_goes_on(acc, clock, monkeypatch):
+    monkeypatch.setattr(activity, "MAX_WORKERS", 16)
+    for name in range(200):
+        clock.now += 1
+        send(acc, "steady")
+        send(acc, name)
+    stats = acc.stats()
+    assert 8 <= len(stats.workers) <= 16
+    assert (stats.accepted, stats.workers["steady"].accepted, stats.workers[199].accepted) == (400, 200, 1)

@@ -1,0 +1,78 @@
+"""A training with one slow worker of four, and `gradquorum top` in a pseudo-terminal that watches it."""
+
+import contextlib
+import os
+import pty
+import re
+import select
+import signal
+import subprocess
+import sys
+import termios
+import time
+
+import gradquorum as gq
+from tests.support import TIMEOUT, Call, wait_until
+
+SLOW = "w2"
+_PAUSES = {"w0": 0.005, "w1": 0.005, SLOW: 0.3, "w3": 0.005}
+
+
+@contextlib.contextmanager
+def training(acc):
+    """Let four threads send gradients, and another take three for each step."""
+
+    def work(name):
+        with contextlib.suppress(gq.ClosedError, gq.CancelledError):
+            worker = acc.worker(name)
+            while True:
+                step = worker.begin()
+                time.sleep(_PAUSES[name])
+                worker.apply_grad([0], [[1.0]])
+                acc.wait_published(step + 1)
+
+    def lead():
+        with contextlib.suppress(gq.ClosedError):
+            for _ in acc.rounds(3):
+                pass
+
+    calls = [Call(lead), *[Call(work, name) for name in _PAUSES]]
+    try:
+        wait_until(lambda: acc.num_workers == 4, "the workers")
+        yield
+    finally:
+        acc.close(for_all=True)
+        for call in calls:
+            call.result()
+
+
+def watch(address, **environment):
+    """Run `top` in a terminal until it shows the slow worker as the slowest; return the seconds since its start."""
+    ours, theirs = pty.openpty()
+    termios.tcsetwinsize(theirs, (24, 80))
+    start, screen = time.monotonic(), b""
+    process = subprocess.Popen(
+        [sys.executable, "-m", "gradquorum", "top", "--address", address],
+        stdin=theirs,
+        stdout=theirs,
+        stderr=theirs,
+        env={**os.environ, "TERM": "xterm", **environment},
+    )
+    os.close(theirs)
+    try:
+        while not re.search(rf"slowest worker: {SLOW} .*\nworker .*\n{SLOW} +0 +[1-9]".encode(), screen):
+            assert time.monotonic() < start + TIMEOUT, screen.decode()
+            if select.select([ours], [], [], 1)[0]:
+                try:
+                    screen += os.read(ours, 1 << 16)
+                except OSError:
+                    raise AssertionError(f"top has ended: {screen.decode()}") from None
+        seconds = time.monotonic() - start
+        assert b"\x1b[?25l" in screen  # it has hidden the cursor: this is the live view
+        process.send_signal(signal.SIGINT)
+        assert process.wait(TIMEOUT) == 130
+        return seconds
+    finally:
+        process.kill()
+        process.wait()
+        os.close(ours)
