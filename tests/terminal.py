@@ -46,6 +46,14 @@ def training(acc):
             call.result()
 
 
+def check_report(acc, path):
+    """Check that the report names the slow worker, and shows a dropped gradient in its lane."""
+    acc.save_report(path)
+    page = path.read_text()
+    assert f"<h1>Worker {SLOW} is the slowest</h1>" in page
+    assert 'class="dropped"' in re.search(rf'slowest"[^>]*>{SLOW}</text>(.*?)>w3</text>', page, re.DOTALL)[1]
+
+
 def watch(address, **environment):
     """Run `top` in a terminal until it shows the slow worker as the slowest; return the seconds since its start."""
     ours, theirs = pty.openpty()

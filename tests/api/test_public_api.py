@@ -95,6 +95,7 @@ SHARED = {
     "load": "self, path",
     "observe_arrivals": "self, num_rounds=256",
     "stats": "self",
+    "save_report": "self, path, *, title=None",
     "arrivals": "self",
     "suggest_num_required": "self, *, gain=1.0",
 }

@@ -35,6 +35,24 @@ def fails_with_one_line(capsys, *arguments: str) -> str:
 # Runs that succeed
 
 
+def test_demo_report_names_the_worker_that_sleeps(text, tmp_path, capsys):
+    page = tmp_path / "run.html"
+    assert (
+        main(["demo", "--text", str(text), *QUICK, "--straggler", "50", "--required", "4", "--report", str(page)]) == 0
+    )
+    assert f"report written to {page}" in capsys.readouterr().out
+    assert "<h1>Worker 3 is the slowest</h1>" in page.read_text()
+
+
+@pytest.mark.parametrize(
+    "options", [["missing/run.html"], ["."], ["-"], ["text.txt"], ["x", "--output", "x"], ["run.html", "--study"]]
+)
+def test_demo_refuses_a_report_that_it_cannot_or_must_not_write(text, capsys, monkeypatch, options):
+    monkeypatch.chdir(text.parent)
+    assert "'--report'" in fails_with_one_line(capsys, "demo", "--text", str(text), "--report", *options)
+    assert (os.listdir(), text.read_text()) == (["text.txt"], TEXT)
+
+
 def test_demo_when_run_prints_progress_and_neighbours_and_succeeds(text, capsys):
     assert main(["demo", "--text", str(text), *QUICK]) == 0
     out, err = capsys.readouterr()

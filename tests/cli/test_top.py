@@ -71,10 +71,11 @@ def test_top_prints_all_figures_as_json(server, acc, capsys):
 
 
 @pytest.mark.slow
-def test_top_in_a_terminal_names_the_slow_one_of_four_within_five_seconds(server):
+def test_top_in_a_terminal_names_the_slow_one_of_four_within_five_seconds_and_so_does_the_report(server, tmp_path):
     acc = gq.SparseConditionalAccumulator("float32", (5, 1), "emb", target=server.address)
     with terminal.training(acc):
         assert terminal.watch(server.address) < 5
+        terminal.check_report(acc, tmp_path / "run.html")
 
 
 def test_top_shows_and_the_server_logs_a_failed_save_and_a_round_that_was_not_restored(tmp_path, capsys, caplog):

@@ -5,6 +5,7 @@ import types
 import pytest
 
 import gradquorum as gq
+from gradquorum.api.report import timeline
 from gradquorum.core.rounds import activity
 from gradquorum.core.rounds.waiters import Ticket
 from tests.support import apply, round_of
@@ -142,6 +143,40 @@ def test_worker_that_a_take_waits_for_is_the_slowest_but_nobody_is_silent_after_
     send(acc, "done")
     clock.now += 60
     assert [(worker.name, worker.overdue) for worker in acc.stats().ranking] == [("hung", 120), ("done", 0)]
+
+
+def test_timeline_has_what_each_worker_and_the_chief_did_when(acc, clock):
+    acc.worker("slow")
+    for step in (1, 2):
+        clock.now += 1
+        ticket = enqueue(acc, clock, 1)
+        clock.now += 2
+        send(acc, "fast", step)
+        clock.now += 3
+        round_of(acc).deliver(ticket)
+        clock.now += 4
+        acc.publish()
+    clock.now += 1
+    send(acc, "slow", 1)
+    clock.now += 1
+    send(acc, "slow", 3)
+    recording = round_of(acc).recording()
+    slow, fast = (list(timeline.work_of(worker, sorted(recording.starts), 122)) for worker in recording.workers)
+    assert slow == [(100, 121, "stale"), (121, 122, "accepted")]
+    assert fast == [(100, 103, "accepted"), (110, 113, "accepted"), (120, 122, "computing")]
+    _, second = timeline.steps_of(recording.takes)
+    assert second == [(110, 111, "other"), (111, 113, "wait"), (113, 116, "merge"), (116, 120, "update")]
+    assert timeline.window_of(recording, acc.stats()) == (100, 122)
+
+
+def test_timeline_begins_where_every_lane_is_known(acc, clock):
+    acc.worker("slow")
+    for _ in range(100):
+        clock.now += 1
+        send(acc, "fast")
+        acc.take_grad(1)
+    send(acc, "slow", 1)
+    assert timeline.window_of(round_of(acc).recording(), acc.stats()) == (137, 200)
 
 
 def test_endless_names_are_forgotten_but_not_their_gradients_nor_a_worker_that_goes_on(acc, clock, monkeypatch):

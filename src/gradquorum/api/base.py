@@ -356,6 +356,31 @@ class AbstractAccumulator(ABC, Generic[R]):
 
         return summarize(self._target.control(control.GetRecording()))
 
+    def save_report(self, path: str | os.PathLike[str], *, title: str | None = None) -> None:
+        """Write an HTML page with `stats`, a timeline of each worker in the last steps, and their time by phase.
+
+        It needs no preparation: call it during or after a training, before closing. The page is one file without
+        scripts, and loads nothing from the network.
+
+        Args:
+            path: of the file; an existing one is overwritten.
+            title: of the page; None for the `name` of this object.
+
+        Raises:
+            InvalidArgumentError: `path` is not a path, or `title` is not a string.
+            OSError: the file could not be written.
+            ClosedError: this handle is closed. No file has changed.
+        """
+        from gradquorum.api.report.page import render
+        from gradquorum.core.checkpoint.files import as_file_path
+
+        where = as_file_path(path)
+        if title is not None and not isinstance(title, str):
+            raise InvalidArgumentError(f"title: expected a string or None, got {title!r}")
+        page = render(self._target.control(control.GetRecording()), self._name if title is None else title)
+        with open(where, "w", encoding="utf-8") as file:
+            file.write(page)
+
     # Choosing a quorum
 
     def observe_arrivals(self, num_rounds: int | None = 256) -> None:

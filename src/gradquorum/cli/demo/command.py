@@ -72,6 +72,13 @@ NUM_NEIGHBOURS = 6
     help="Write the trained vectors to this file, in word2vec's text format.",
 )
 @click.option(
+    "--report",
+    "page",
+    type=click.Path(path_type=Path, readable=False),
+    metavar="FILE.html",
+    help="Write a page with a timeline of the workers and the time of a step by phase.",
+)
+@click.option(
     "--engine",
     type=click.Choice(["native", "reference"]),
     show_default="the best there is",
@@ -110,6 +117,7 @@ def demo(
     text: Path | None,
     encoding: str | None,
     output: Path | None,
+    page: Path | None,
     engine: Engine | None,
     compare: int,
     study: Path | None,
@@ -131,6 +139,8 @@ def demo(
         raise click.BadParameter("only a study has several: give --study too, or --seed", param_hint="'--seeds'")
     if study is not None and output is not None:
         raise click.BadParameter("a study keeps no vectors: leave it out", param_hint="'--output'")
+    if study is not None and page is not None:
+        raise click.BadParameter("a study makes plots of its own: leave it out", param_hint="'--report'")
     num_workers = count_workers(workers, processes, on_ray)
     if required is not None and required > num_workers:
         option = "--workers" if processes is None else "--processes"
@@ -139,7 +149,11 @@ def demo(
         raise click.BadParameter(f"{engine} is not in this installation", param_hint="'--engine'")
     corpus, source = _load_corpus(text, encoding)
     if output is not None:
-        _check_output(output, text)
+        _check_output("--output", output, text)
+    if page is not None:
+        _check_output("--report", page, text)
+        if output is not None and page.resolve() == output.resolve():
+            raise click.BadParameter("it would overwrite --output: give another file", param_hint="'--report'")
     examples = Examples.from_corpus(corpus, seed)
     settings = Settings(
         workers=num_workers,
@@ -162,9 +176,9 @@ def demo(
         return
     report.line(corpus_summary)
     with open_place(processes, on_ray) as place:
-        vectors = _train(examples, settings, place, epochs or _default_epochs(corpus), report)
+        vectors = _train(examples, settings, place, epochs or _default_epochs(corpus), report, page)
         if output is not None:
-            with _output_errors(output):
+            with _output_errors("--output", output):
                 write_vectors(output, corpus.words, vectors.centered())
             report.line(f"{len(corpus.words):,} vectors written to {click.format_filename(output)}")
         if compare and num_workers > 1:
@@ -191,35 +205,47 @@ def _load_corpus(path: Path | None, encoding: str | None) -> tuple[Corpus, str]:
         raise click.BadParameter(str(error), param_hint="'--text'") from None
 
 
-def _check_output(output: Path, text: Path | None) -> None:
+def _check_output(option: str, output: Path, text: Path | None) -> None:
     """Refuse, before any training, a file that cannot or must not be written."""
     if str(output) == "-":
-        raise click.BadParameter("standard output shows the progress: give a file", param_hint="'--output'")
-    with _output_errors(output):
+        raise click.BadParameter("standard output shows the progress: give a file", param_hint=f"'{option}'")
+    with _output_errors(option, output):
         check_writable(output)
         if text is not None and output.exists() and output.samefile(text):
-            raise click.BadParameter("it would overwrite --text: give another file", param_hint="'--output'")
+            raise click.BadParameter("it would overwrite --text: give another file", param_hint=f"'{option}'")
 
 
 @contextlib.contextmanager
-def _output_errors(output: Path) -> Iterator[None]:
+def _output_errors(option: str, output: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
         words = (
             f"cannot write {output}: {error.strerror}; give a file in a folder that exists, is writable and has room"
         )
-        raise click.BadParameter(words, param_hint="'--output'") from None
+        raise click.BadParameter(words, param_hint=f"'{option}'") from None
 
 
-def _train(examples: Examples, settings: Settings, place: Place, epochs: int, report: Report) -> WordVectors:
-    """Train, showing progress; print what the vectors have learned, and return them."""
+def _train(
+    examples: Examples, settings: Settings, place: Place, epochs: int, report: Report, page: Path | None
+) -> WordVectors:
+    """Train, showing progress; write the page, if any; print what the vectors have learned, and return them."""
     quorum = f"quorum {settings.required}; epochs {epochs}"
-    report.line(f"{describe_workers(settings.workers, place)}{_sleeping(settings)}; {quorum}; {settings.engine} engine")
+    title = f"{describe_workers(settings.workers, place)}{_sleeping(settings)}; {quorum}; {settings.engine} engine"
+    report.line(title)
     training = Training(examples, settings, place)
     num_pairs = epochs * len(examples.pairs)
-    with report.training(training, num_pairs) as on_step:
+    with report.training(training, num_pairs) as show:
+
+        def on_step(progress: Progress) -> None:
+            if page is not None and progress.pairs >= num_pairs:  # the last step: then the group is closed
+                with _output_errors("--report", page):
+                    training.group.save_report(page, title=title)
+            show(progress)
+
         training.run(num_pairs=num_pairs, on_step=on_step)
+    if page is not None:
+        report.line(f"report written to {click.format_filename(page)}")
     words, vectors = examples.corpus.words, training.vectors
     nearest = {
         probe: [words[i] for i in vectors.nearest(words.index(probe), NUM_NEIGHBOURS)] for probe in _probes(words)

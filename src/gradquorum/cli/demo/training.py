@@ -197,6 +197,11 @@ class Training:
         self._params = make_parameters(self._own_group, settings.dim, settings.learning_rate, settings.seed)
 
     @property
+    def group(self) -> gq.AccumulatorGroup:
+        """The group to which the workers send. It is closed when `run` returns."""
+        return self._group
+
+    @property
     def vectors(self) -> WordVectors:
         """A copy of the vectors as they are now."""
         return WordVectors(self._params.export("input"))

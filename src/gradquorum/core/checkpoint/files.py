@@ -64,7 +64,7 @@ def write_arrays(
         InvalidArgumentError: the path is none, or a safetensors file cannot hold these. Nothing was written.
         OSError: it could not be written. A file that was there is as it was.
     """
-    target = _as_path(path)
+    target = as_file_path(path)
     header = make_header(arrays, metadata)
     folder = os.path.dirname(target) or os.curdir
     beside = os.path.join(folder, f".{secrets.token_hex(8)}{suffix}")
@@ -124,14 +124,14 @@ def read_linked(path: str | os.PathLike[str]) -> tuple[State, Link | None]:
     link = Link.from_metadata(metadata)
     if link is None:
         return state, None
-    journal = journal_path(_as_path(path))
+    journal = journal_path(as_file_path(path))
     try:
         with _reading(journal) as (file, num_bytes):
             return replay(state, read_records(file, num_bytes, link)), link
     except FileNotFoundError as error:
         raise InvalidArgumentError(
-            f"{_as_path(path)}: expected its journal {journal}, which holds its latest gradients, got no such file: "
-            "the checkpoint is damaged. Copy and move the two together"
+            f"{as_file_path(path)}: expected its journal {journal}, which holds its latest gradients, got no such "
+            "file: the checkpoint is damaged. Copy and move the two together"
         ) from DamageError(error)
 
 
@@ -161,7 +161,7 @@ def _is_format_1(content: Content) -> bool:
 @contextlib.contextmanager
 def _reading(path: str | os.PathLike[str]) -> Iterator[tuple[IO[bytes], int]]:
     """Open a regular file and yield it with its size. Turn a `DamageError` into an error that names the file."""
-    where = _as_path(path)
+    where = as_file_path(path)
     # Without O_NONBLOCK, opening a pipe would wait for a writer.
     with open(where, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as file:
         status = os.fstat(file.fileno())
@@ -194,7 +194,8 @@ def sync_folder(folder: str | os.PathLike[str]) -> None:
             raise
 
 
-def _as_path(path: Any) -> str:
+def as_file_path(path: Any) -> str:
+    """Return a path as a string; raise `InvalidArgumentError` if it cannot be that of a file."""
     where = os.fsdecode(path) if isinstance(path, str | bytes | os.PathLike) else ""
     if not where or "\0" in where:
         raise InvalidArgumentError(f"path: expected that of a file, got {path!r}")
