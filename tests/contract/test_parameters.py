@@ -1,4 +1,4 @@
-"""`Parameters` in one process and with a server: lookups, updates, going back, closing (docs/parameters.md)."""
+"""`Parameters` on every target: lookups, updates, going back, closing (docs/parameters.md)."""
 
 import pickle
 import signal
@@ -10,9 +10,7 @@ import pytest
 import gradquorum as gq
 from gradquorum.optim import SGD, Adagrad, RowWiseAdagrad, SparseAdam
 from gradquorum.tables.table import Table
-from tests.support import TARGETS, TIMEOUT
-
-pytestmark = pytest.mark.parametrize("target", [name for name in TARGETS if name != "ray"], indirect=True)
+from tests.support import TARGETS, TIMEOUT, is_on_ray
 
 MEMBERS = {"emb": gq.SparseSpec("float64", (5, 2), "MEAN_BY_COUNT"), "bias": gq.DenseSpec("float64", (2,))}
 EMB = np.arange(10.0).reshape(5, 2)
@@ -136,6 +134,7 @@ def test_update_that_times_out_changes_nothing(group, params):
     assert group.num_accumulated() == 1
 
 
+@pytest.mark.parametrize("target", [name for name in TARGETS if name != "ray"], indirect=True)  # there shards update
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=["SIGINT", "SIGTERM"])
 def test_signal_between_two_tables_is_handled_after_the_step_is_published(group, params, monkeypatch, number):
     def update_and_signal(*arguments, update=Table.update):
@@ -164,7 +163,7 @@ def test_step_allocates_nothing_of_the_size_of_the_table(make):
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert peak < 1 << 20
+    assert peak < (2 if is_on_ray(group) else 1) << 20  # Ray serializes each call in a buffer of 1 MiB
 
 
 def test_rows_with_more_dims_than_the_table_are_refused_when_they_are_offered(group, params):

@@ -21,7 +21,6 @@ INIT = gq.init.Normal(0, 0.3)
 @pytest.mark.parametrize(
     "optimizer", [SGD(0.5), Adagrad(0.1), RowWiseAdagrad(0.1), SparseAdam(0.05)], ids=lambda one: one.kind
 )
-@pytest.mark.parametrize("target", ["local", "process"], indirect=True)
 def test_two_workers_equal_one_process_on_the_joined_batch(make, run_thread, optimizer):
     alone = gq.AccumulatorGroup(training.members("float64"))
     expected = gq.Parameters(alone, optimizer, init=INIT)
@@ -105,11 +104,3 @@ def test_forked_child_reads_the_present_rows_or_is_refused_and_closes_only_itsel
         child.join()
         assert answer == [3.0] if is_shared else "forked child" in answer
         assert params.export("bias").tolist() == [3.0]
-
-
-@pytest.mark.ray
-def test_group_on_ray_is_refused(ray_pool):
-    with ray_pool.used(), gq.AccumulatorGroup(training.members("float32"), target="ray") as group:
-        with pytest.raises(gq.InvalidArgumentError, match="got one on Ray"):
-            gq.Parameters(group, SGD())
-        assert group.apply({}, local_step=3)

@@ -26,9 +26,10 @@ class PartOf {
   /// Below num_parts(), whatever the id.
   std::size_t operator()(std::int64_t id) const {
     if (bounds_ != nullptr) return static_cast<std::size_t>(std::upper_bound(bounds_, bounds_ + num_bounds_, id) - bounds_);
-    // 2^64 divided by the golden ratio (Knuth, The Art of Computer Programming 3, 6.4) spreads ids that follow each
-    // other, or that share a factor.
-    return static_cast<std::size_t>(((static_cast<std::uint64_t>(id) * 0x9E3779B97F4A7C15u) >> 32) % num_parts_);
+    // Each run of num_parts_ ids gives one to every part, rotated by a hash: see `parts_of` in partition.py.
+    const std::uint64_t run = static_cast<std::uint64_t>(id) / num_parts_;
+    const std::uint64_t place = static_cast<std::uint64_t>(id) % num_parts_;
+    return static_cast<std::size_t>((place + ((run * 0x9E3779B97F4A7C15u) >> 32)) % num_parts_);
   }
 
  private:

@@ -73,6 +73,12 @@ def offer(accumulator: Any, gradient: Any, options: Mapping[str, Any]) -> ApplyR
     return receipt
 
 
+def begin_at(worker: Any, step: int) -> int:
+    """Do what a worker's `begin` does, given the published step, which saves asking for it."""
+    begun: int = worker._begin_at(step)
+    return begun
+
+
 def check_take(accumulator: AbstractAccumulator[Any], num_required: Any, exact: bool) -> int:
     """Validate the arguments of a take, and return `num_required` as an int."""
     return accumulator._check_take(num_required, exact)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Mapping
 from typing import Any, Self
@@ -13,32 +14,38 @@ from gradquorum.api.internal import check_take, spec_of, target_of
 from gradquorum.core.errors import InvalidArgumentError, ParametersClosedError, no_memory
 from gradquorum.core.inputs.arguments import check_count, check_timeout
 from gradquorum.core.inputs.arrays import as_integer
+from gradquorum.core.system.locks import new_lock, try_acquire
 from gradquorum.core.values.norms import check_max_norm
 from gradquorum.tables import settings
-from gradquorum.tables.checkpoint import has_checkpoint
 from gradquorum.tables.optimizers import RowOptimizer
 from gradquorum.tables.view import Rows
-from gradquorum.targets.store import Reader, Store, Update
+from gradquorum.targets.local_store import LocalStore
+from gradquorum.targets.store import AbstractReader, AbstractStore, Update
 
 
 class Parameters:
     """A table for each member of a group, with an optimizer that steps only the rows of each merged gradient.
 
     Workers call `lookup` and apply their gradients to the group. The chief, which made the parameters, calls `update`,
-    or gives them to `SyncReplicas` as ``update=``. With a server the tables are in shared memory, and this object
-    pickles as a handle that only reads.
+    or gives them to `SyncReplicas` as ``update=``. With a server the tables are in shared memory; on Ray each shard
+    holds its share of them. There this object pickles as a handle that only reads.
+
+    If a group on Ray has parameters already, as after the death of its chief, this attaches to them and draws nothing.
+    They then last until all their makers have closed. When a shard dies, all go back to the last checkpoint: `update`,
+    `assign`, `export` or `save` raises `UnavailableError` with that `step`, once, and workers' lookups wait for it.
+    Without `checkpoint` they are lost, and every call says so until a `load`.
 
     From now on the group drops a gradient of a future step as stale: it was computed before a `load`.
 
     Args:
-        group: an `AccumulatorGroup` of this process or of a server, whose members are float32 or float64 and have known
-            shapes.
+        group: an `AccumulatorGroup` whose members are float32 or float64 and have known shapes.
         optimizer: one of `gradquorum.optim` for all members, or a mapping with one for each.
         init: the first values, for all members or as a mapping by member: None or left out for zeros, an array, which
             is copied, `gradquorum.init.Uniform` or `gradquorum.init.Normal`.
         seed: any integer. A drawn value depends only on it, the member, the id and the column.
         max_norm: scale each merged gradient down so that its global norm is at most this.
-        checkpoint: a folder. If it holds a checkpoint, that is loaded in place of `init`.
+        checkpoint: a folder. If it holds a checkpoint, that is loaded in place of `init`. On Ray all nodes must reach
+            it, and the first `update` saves there if it is empty.
         checkpoint_every: save there whenever the step is a multiple of this. With None, `close` saves any changes.
 
     Raises:
@@ -88,20 +95,18 @@ class Parameters:
                 raise InvalidArgumentError("checkpoint_every: expected checkpoint=, a folder, beside it; got None")
         if folder is not None:
             os.makedirs(folder, exist_ok=True)
-        store = Store(target_of(group), spec_of(group).options, settings.Settings(tables, optimizers, max_norm))
-        if folder is not None and has_checkpoint(folder):
-            store.restore(folder)
-        else:
-            store.initialize(inits, seed)
+        store = _make_store(group, settings.Settings(tables, optimizers, max_norm, folder))
+        store.start(inits, seed)
         self._attach(tables, store.reader)
-        self._store: Store | None = store
+        self._store: AbstractStore | None = store
         self._group, self._maker = group, os.getpid()
         self._folder, self._every = folder, checkpoint_every
+        self._updating = new_lock()
 
-    def _attach(self, tables: dict[str, settings.TableSpec], reader: Reader) -> None:
+    def _attach(self, tables: dict[str, settings.TableSpec], reader: AbstractReader) -> None:
         """Make this a handle that only reads."""
         self._tables = tables
-        self._reader: Reader | None = reader
+        self._reader: AbstractReader | None = reader
         self._store = None
         self._maker, self._last_step = 0, 0
 
@@ -112,14 +117,15 @@ class Parameters:
 
         Args:
             ids: by member, integers of any shape, in any order and repeated or not; None for the whole member.
-            timeout: seconds, 0 or more; None for no limit. On one machine a lookup never waits.
+            timeout: seconds, 0 or more; None for no limit. A lookup waits only on Ray, for an update or a restore.
 
         Returns:
             A mapping of writable arrays `[*ids.shape, *row]`. Its `step` is the oldest step that any row is from.
 
         Raises:
             InvalidArgumentError: a member is unknown, or an id is outside its table.
-            UnavailableError: the process that made the parameters has died.
+            UnavailableError: the process that made the parameters has died; on Ray, they are lost.
+            DeadlineExceededError: the timeout has passed.
             ClosedError: this handle is closed, or that of their maker.
         """
         if not isinstance(ids, Mapping):
@@ -132,7 +138,8 @@ class Parameters:
             table = settings.check_member("lookup", self._tables, name)
             checked[name] = None if wanted is None else settings.check_ids(f"lookup: {name}", table, wanted)
         try:
-            return self._open_reader().lookup(checked, check_timeout(timeout))
+            source = self._open_store("lookup") if self._is_maker else self._open_reader()
+            return source.lookup(checked, check_timeout(timeout))
         except MemoryError as error:
             raise no_memory(error) from error
 
@@ -165,13 +172,21 @@ class Parameters:
             InvalidArgumentError: an argument is invalid, or this handle only reads. Nothing has changed. The same holds
                 for the errors of `AccumulatorGroup.take` and of a function given as `lr`: the round is kept.
             OSError: the step is made and published, but its checkpoint could not be written. The old one is unchanged.
+            UnavailableError: on Ray, a shard has died. If its `step` is set, call again to go on from that checkpoint.
 
         Threads:
             Blocks. Ctrl-C interrupts the wait; from the first row that is written until the step is published, it is
             held back, like the handlers of other signals.
         """
         store = self._open_store("update")
-        record = store.update(check_take(self._group, num_required, False), check_timeout(timeout))
+        num_required, timeout = check_take(self._group, num_required, False), check_timeout(timeout)
+        [acquired] = try_acquire(self._updating)
+        if not acquired:
+            raise InvalidArgumentError("update: expected one at a time, and another one is at work")
+        try:
+            record = store.update(num_required, timeout)
+        finally:
+            self._updating.release()
         if self._folder is not None and self._every is not None and (record.step + 1) % self._every == 0:
             store.save(self._folder)
         return record
@@ -228,11 +243,14 @@ class Parameters:
         Raises:
             OSError: with `checkpoint` and no `checkpoint_every`, the save failed. Nothing is closed.
         """
-        if self._is_maker and self._store is not None:
-            if self._folder is not None and self._every is None and self._store.close.alive:
-                self._store.save_changes(self._folder)
-            self._store.close()
-        self._last_step, self._reader, self._store = self.step, None, None  # the memory goes with them
+        step, store = self.step, self._store
+        if self._is_maker and store is not None:
+            # A program that only read must not replace another's newer checkpoint.
+            if self._folder is not None and self._every is None and self._folder not in store.saved_in:
+                with contextlib.suppress(ParametersClosedError):  # by a load that failed
+                    store.save(self._folder)
+            store.close()
+        self._last_step, self._reader, self._store = step, None, None  # the memory goes with them
 
     def __enter__(self) -> Self:
         return self
@@ -251,13 +269,13 @@ class Parameters:
     def _is_maker(self) -> bool:
         return self._maker == os.getpid()
 
-    def _open_reader(self) -> Reader:
+    def _open_reader(self) -> AbstractReader:
         reader = self._reader
         if reader is None:
             raise ParametersClosedError("these parameters have been closed")
         return reader
 
-    def _open_store(self, call: str) -> Store:
+    def _open_store(self, call: str) -> AbstractStore:
         store = self._store
         self._open_reader()
         if store is None or not self._is_maker:
@@ -267,7 +285,7 @@ class Parameters:
         return store
 
 
-def _read_only(kind: type[Parameters], tables: dict[str, settings.TableSpec], reader: Reader) -> Parameters:
+def _read_only(kind: type[Parameters], tables: dict[str, settings.TableSpec], reader: AbstractReader) -> Parameters:
     handle = kind.__new__(kind)
     handle._attach(tables, reader)
     return handle
@@ -288,8 +306,12 @@ def _check_group(group: Any) -> None:
             f"group: expected an AccumulatorGroup, got {type(group).__name__}; for one table write "
             "AccumulatorGroup({'name': SparseSpec(dtype, shape)})"
         )
-    if not isinstance(target_of(group).address, str | None):
-        raise InvalidArgumentError(
-            "group: expected one of this process or of a server, got one on Ray, where Parameters are not available; "
-            "keep the tables in an actor of your own, and give SyncReplicas a function as update="
-        )
+
+
+def _make_store(group: AccumulatorGroup, checked: settings.Settings) -> AbstractStore:
+    target: Any = target_of(group)
+    if isinstance(target.address, str | None):
+        return LocalStore(target, spec_of(group).options, checked)
+    from gradquorum.targets.ray.client.store import ShardStore
+
+    return ShardStore(target, checked)

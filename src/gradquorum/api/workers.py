@@ -68,9 +68,12 @@ class AbstractWorker:
             ClosedError: this worker has left. (If its accumulator is closed, the next apply says so.)
         """
         self._check_live()
-        self._step = self._accumulator.published_step
-        self._has_begun = True
-        return self._step
+        return self._begin_at(self._accumulator.published_step)
+
+    def _begin_at(self, step: int) -> int:
+        self._check_live()
+        self._step, self._has_begun = step, True
+        return step
 
     def leave(self) -> None:
         """Leave the round. A take that cannot be satisfied without this worker ends. Leaving twice does nothing.

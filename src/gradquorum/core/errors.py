@@ -138,6 +138,7 @@ class UnavailableError(GradQuorumError, ConnectionError):
         resend: worker and sequence of each accepted gradient that was lost. Send these again, and they count. Only
             rounds on Ray lose any.
         num_lost: number of lost gradients that were accepted without a sequence.
+        step: the step to which `Parameters` have gone back after the death of a shard, or None.
     """
 
     _numbers = ("outcome_known", "live", "needed", "left")
@@ -152,6 +153,7 @@ class UnavailableError(GradQuorumError, ConnectionError):
         left: tuple[int | str, ...] = (),
         resend: tuple[tuple[int | str, int], ...] = (),
         num_lost: int = 0,
+        step: int | None = None,
     ) -> None:
         super().__init__(message)
         self.outcome_known = outcome_known
@@ -160,6 +162,23 @@ class UnavailableError(GradQuorumError, ConnectionError):
         self.left = left
         self.resend = resend
         self.num_lost = num_lost
+        self.step = step
+
+
+class GradientsLostError(UnavailableError):
+    """A round with `Parameters` has lost a worker's gradients. A worker of a `SyncReplicas` computes them again."""
+
+
+class ParametersLostError(UnavailableError):
+    """A shard has no whole tables. Their maker restores them, if it has a checkpoint."""
+
+
+def parameters_lost() -> ParametersLostError:
+    """Return the error of a call on tables that are not whole."""
+    return ParametersLostError(
+        "the parameters are lost: a shard has died, or an update or a load was cut off; load a checkpoint, or begin "
+        "anew with another group. Parameters with checkpoint= go back to theirs by themselves while their group is open"
+    )
 
 
 class StaleGradientWarning(UserWarning):

@@ -1,7 +1,7 @@
 """Checkpoints of parameters: a folder of files with rows and optimizer state, and a manifest that is renamed last.
 
 A save writes files of new names, replaces the manifest, and only then removes the old files. So the folder holds one
-whole checkpoint at any moment. ``docs/checkpoints.md`` has the format.
+whole checkpoint at any moment. Each shard writes and reads its own rows. ``docs/parameters.md`` has the format.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import math
 import os
 import re
 import secrets
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Annotated, Any
 
 import msgspec
@@ -23,6 +23,7 @@ from numpy.typing import NDArray
 from gradquorum.core.checkpoint.container import CHECKSUM
 from gradquorum.core.checkpoint.files import read_arrays, sync_folder, write_arrays
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.tables.settings import Settings
 from gradquorum.tables.table import Table
 
 MANIFEST = "manifest.safetensors"
@@ -37,11 +38,13 @@ _PART_BYTES = 64_000_000 - (1 << 16)
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 
 
-class Part(msgspec.Struct):
+class Part(msgspec.Struct, omit_defaults=True):
     """One file of a table."""
 
     file: Annotated[str, msgspec.Meta(pattern=rf"\A{_PART_NAME}\Z")]
     checksum: str
+    shard: tuple[int, int] | None = None
+    """The shard that wrote it and the number of shards, if ids were spread by hash: the others need not read it."""
 
 
 class SavedTable(msgspec.Struct):
@@ -66,8 +69,12 @@ def has_checkpoint(folder: str) -> bool:
     return os.path.lexists(os.path.join(folder, MANIFEST))
 
 
-def save_tables(folder: str, step: int, tables: Mapping[str, Table]) -> None:
-    """Replace the checkpoint in a folder, which is made if necessary. Nobody may change the tables meanwhile.
+def save(folder: str, write: Callable[[], Manifest]) -> None:
+    """Replace the checkpoint in a folder, which is made if necessary.
+
+    Args:
+        folder: where it is.
+        write: has `write_tables` called for all tables, and returns the manifest. Nobody may change them meanwhile.
 
     Raises:
         OSError: it could not be written. The old checkpoint is as it was.
@@ -77,22 +84,26 @@ def save_tables(folder: str, step: int, tables: Mapping[str, Table]) -> None:
     with _locked(folder, fcntl.LOCK_EX):
         _remove_unlisted(folder)  # of a save that was killed: the disk may need their room
         try:
-            token = secrets.token_hex(8)
-            names = (f"rows-{token}-{number}.safetensors" for number in itertools.count())
-            manifest = Manifest(step, {name: _save_table(folder, table, names) for name, table in tables.items()})
-            text = np.frombuffer(msgspec.json.encode(manifest), np.uint8)
+            text = np.frombuffer(msgspec.json.encode(write()), np.uint8)
             _write(folder, MANIFEST, {"manifest": text}, format=_FORMAT, version=str(_VERSION))
         finally:
             _remove_unlisted(folder)
 
 
-def _save_table(folder: str, table: Table, names: Iterator[str]) -> SavedTable:
-    columns = {"rows": table.rows, **table.state}
+def write_tables(folder: str, tables: Mapping[str, Table]) -> dict[str, SavedTable]:
+    """Write the rows and state of tables, or of shares of them, to new files; return their entries."""
+    token = secrets.token_hex(8)
+    names = (f"rows-{token}-{number}.safetensors" for number in itertools.count())
+    return {name: _write_table(folder, table, names) for name, table in tables.items()}
+
+
+def _write_table(folder: str, table: Table, names: Iterator[str]) -> SavedTable:
+    share, columns = table.share, {"rows": table.rows, **table.state}
     row_bytes = 8 + sum(array.shape[1] * array.itemsize for array in columns.values())
-    parts = []
-    for rows, name in zip(table.parts(_PART_BYTES // row_bytes), names, strict=False):
-        arrays = {"ids": np.arange(rows.start, rows.stop), **{key: array[rows] for key, array in columns.items()}}
-        parts.append(Part(name, _write(folder, name, arrays, format=f"{_FORMAT}.rows")))
+    shard, parts = (share.shard, share.num_shards) if share.is_hashed else None, []
+    for slots, name in zip(table.parts(_PART_BYTES // row_bytes), names, strict=False):
+        arrays = {"ids": share.ids(slots), **{key: array[slots] for key, array in columns.items()}}
+        parts.append(Part(name, _write(folder, name, arrays, format=f"{_FORMAT}.rows"), shard))
     return SavedTable(table.shape, table.rows.dtype.name, table.optimizer.kind, table.num_updates, parts)
 
 
@@ -111,8 +122,8 @@ def _remove_unlisted(folder: str) -> None:
 
 
 @contextlib.contextmanager
-def verified(folder: str, tables: Mapping[str, Table]) -> Iterator[Manifest]:
-    """Read a whole checkpoint, check it against the tables, and yield its manifest. Saves wait until the block ends.
+def opened(folder: str, settings: Settings) -> Iterator[Manifest]:
+    """Yield the manifest of a checkpoint that fits the settings. Saves wait until the block ends.
 
     Raises:
         InvalidArgumentError: it is damaged, foreign, or of other tables.
@@ -124,7 +135,10 @@ def verified(folder: str, tables: Mapping[str, Table]) -> Iterator[Manifest]:
                 f"{folder}: expected a folder that Parameters.save has written, got one without {MANIFEST}"
             )
         manifest = _read_manifest(folder)
-        expected = {name: (table.shape, table.rows.dtype.name, table.optimizer.kind) for name, table in tables.items()}
+        expected = {
+            name: (shape, dtype.name, settings.optimizers[name].kind)
+            for name, (shape, dtype) in settings.tables.items()
+        }
         got = {name: (saved.shape, saved.dtype, saved.optimizer) for name, saved in manifest.tables.items()}
         if got != expected:
             name = next(name for name in (*expected, *got) if got.get(name) != expected.get(name))
@@ -132,8 +146,6 @@ def verified(folder: str, tables: Mapping[str, Table]) -> Iterator[Manifest]:
                 f"{folder}: {name}: expected {_describe(expected.get(name))}, got {_describe(got.get(name))}; load it "
                 "into Parameters of its own kind, and carry the rows over with export and assign"
             )
-        for name, table in tables.items():
-            _verify_table(folder, name, manifest.tables[name], table)
         yield manifest
 
 
@@ -141,29 +153,42 @@ def _describe(table: tuple[tuple[int, ...], str, str] | None) -> str:
     return "no such member" if table is None else f"a table {list(table[0])} of {table[1]} with {table[2]}"
 
 
-def _verify_table(folder: str, name: str, saved: SavedTable, table: Table) -> None:
-    """Check each file, and that together they have each row once."""
-    seen, num_ids = np.zeros(math.ceil(len(table.rows) / 8), np.uint8), 0  # a bit for each row
-    for part in saved.parts:
-        ids = _read_part(folder, part, table)["ids"]
-        np.bitwise_or.at(seen, ids >> 3, (1 << (ids & 7)).astype(np.uint8))
-        num_ids += len(ids)
-    num_distinct = int(np.bitwise_count(seen).sum())
-    if not num_ids == num_distinct == len(table.rows):
-        raise InvalidArgumentError(
-            f"{folder}: {name}: expected each of {len(table.rows)} rows once, got {num_ids} with {num_distinct} ids"
-        )
+def verify_tables(folder: str, manifest: Manifest, tables: Mapping[str, Table]) -> None:
+    """Check the files that these tables need, and that they have each row once. Raises like `opened`."""
+    for name, table in tables.items():
+        seen, num_ids = np.zeros(math.ceil(len(table.rows) / 8), np.uint8), 0  # a bit for each slot
+        for part in _parts_for(table, manifest.tables[name]):
+            ids = _read_part(folder, part, table)["ids"]
+            slots = table.share.slots(ids[table.share.find(ids)])
+            np.bitwise_or.at(seen, slots >> 3, (1 << (slots & 7)).astype(np.uint8))
+            num_ids += len(slots)
+        num_distinct = int(np.bitwise_count(seen).sum())
+        if not num_ids == num_distinct == len(table.rows):
+            raise InvalidArgumentError(
+                f"{folder}: {name}: expected each of {len(table.rows)} rows once, got {num_ids} with {num_distinct} ids"
+            )
 
 
 def load_tables(folder: str, manifest: Manifest, tables: Mapping[str, Table]) -> None:
-    """Copy a checkpoint into the tables, inside the block of `verified`."""
+    """Copy a verified checkpoint into the tables, inside the block of `opened`."""
     for name, table in tables.items():
-        for part in manifest.tables[name].parts:
+        for part in _parts_for(table, manifest.tables[name]):
             arrays = _read_part(folder, part, table)
+            ours = table.share.find(arrays["ids"])
+            slots = table.share.slots(arrays["ids"][ours])
             for key, array in {"rows": table.rows, **table.state}.items():
-                array[arrays["ids"]] = arrays[key]
+                array[slots] = arrays[key][ours]
             del arrays  # before the next file is read
         table.num_updates = manifest.tables[name].num_updates
+
+
+def _parts_for(table: Table, saved: SavedTable) -> list[Part]:
+    """Return the files that may have rows of a table's share."""
+    share = table.share
+    others = {
+        (shard, share.num_shards) for shard in range(share.num_shards) if share.is_hashed and shard != share.shard
+    }
+    return [part for part in saved.parts if part.shard not in others]
 
 
 def _read_manifest(folder: str) -> Manifest:
@@ -198,7 +223,7 @@ def _read_part(folder: str, part: Part, table: Table) -> dict[str, NDArray[Any]]
         "ids": ((ids.size,), np.int64),
         **expected,
     }
-    if not fits or (ids.size and not 0 <= ids.min() <= ids.max() < len(table.rows)):
+    if not fits or (ids.size and not 0 <= ids.min() <= ids.max() < table.shape[0]):
         raise InvalidArgumentError(f"{path}: expected ids and rows of a table {list(table.shape)}, got other arrays")
     return arrays
 
@@ -206,12 +231,12 @@ def _read_part(folder: str, part: Part, table: Table) -> dict[str, NDArray[Any]]
 @contextlib.contextmanager
 def _locked(folder: str, how: int) -> Iterator[None]:
     """Keep a save apart from other saves and loads, where the file system can lock a folder."""
-    opened = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         with contextlib.suppress(OSError):
-            fcntl.flock(opened, how)
+            fcntl.flock(descriptor, how)
         yield
     finally:
         with contextlib.suppress(OSError):
-            fcntl.flock(opened, fcntl.LOCK_UN)  # a child forked meanwhile has the descriptor, too
-        os.close(opened)
+            fcntl.flock(descriptor, fcntl.LOCK_UN)  # a child forked meanwhile has it, too
+        os.close(descriptor)

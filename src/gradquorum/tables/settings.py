@@ -30,6 +30,8 @@ class Settings(NamedTuple):
     tables: dict[str, TableSpec]
     optimizers: dict[str, RowOptimizer]
     max_norm: float | None
+    folder: str | None
+    """That of `checkpoint=`."""
 
 
 Init = Initializer | NDArray[Any] | None

@@ -13,25 +13,28 @@ from gradquorum.core.engine.interface import AbstractEngine
 from gradquorum.core.engine.partition import ALIGNMENT
 from gradquorum.tables.initializers import Initializer
 from gradquorum.tables.optimizers import RowOptimizer
+from gradquorum.tables.share import Share
 
 _DRAWN_AT_ONCE = 1 << 14
 """Numbers: the temporaries of so many stay in the cache."""
 
 
 class Table:
-    """The rows of one member, which others may read in place, and the state of its optimizer, which is private.
+    """The rows of one member, or a shard's share of them, and the state of their optimizer.
 
     Attributes:
-        shape: `[rows, *row]`.
-        rows: the parameters as a matrix, `[rows, width]`.
-        state: the optimizer's matrices by name, with one row for each of the table.
+        shape: that of the whole table, `[rows, *row]`.
+        share: the ids whose rows are here.
+        rows: the parameters as a matrix, `[slots, width]`.
+        state: the optimizer's matrices by name, with one row for each slot.
         num_updates: the updates so far; Adam's t.
     """
 
-    def __init__(self, values: NDArray[Any], optimizer: RowOptimizer) -> None:
-        """Take over an array, contiguous and `[rows, *row]`, and make the optimizer's state for it."""
+    def __init__(self, values: NDArray[Any], optimizer: RowOptimizer, share: Share | None = None) -> None:
+        """Take over an array, contiguous and `[slots, *row]`, and make the optimizer's state for it."""
         self.optimizer = optimizer
-        self.shape = values.shape
+        self.share = share or Share(len(values))
+        self.shape = (self.share.num_ids, *values.shape[1:])
         self.rows = as_matrix(values)
         state_shape = len(values), 1 if optimizer.is_rowwise else self.rows.shape[1]
         num_bytes = math.prod(state_shape) * values.itemsize
@@ -52,10 +55,10 @@ class Table:
         """Fill all rows with their initial values."""
         width = self.rows.shape[1]
         for part in self.parts(_DRAWN_AT_ONCE // max(width, 1)):
-            self.rows[part] = initializer.draw(seed, member, np.arange(part.start, part.stop), width)
+            self.rows[part] = initializer.draw(seed, member, self.share.ids(part), width)
 
     def parts(self, num_rows: int) -> Iterator[slice]:
-        """Yield the rows in slices of at most so many, and of at least one."""
+        """Yield the slots in slices of at most so many, and of at least one."""
         size = max(num_rows, 1)
         return (slice(start, min(start + size, len(self.rows))) for start in range(0, len(self.rows), size))
 
@@ -69,7 +72,8 @@ class Table:
     ) -> None:
         """Step the rows of a merged gradient; without `indices` it is dense."""
         step = self.optimizer.row_update(lr, self.num_updates + 1, dense=indices is None)
-        engine.update_rows(step, self.rows, tuple(self.state.values()), indices, as_matrix(values), num_threads)
+        slots = None if indices is None else self.share.slots(indices)
+        engine.update_rows(step, self.rows, tuple(self.state.values()), slots, as_matrix(values), num_threads)
         self.num_updates += 1
 
 

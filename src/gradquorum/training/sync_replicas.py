@@ -20,7 +20,7 @@ from gradquorum.core.errors import (
     ParametersClosedError,
     UnavailableError,
 )
-from gradquorum.core.host.control import NumAccepted
+from gradquorum.core.host.control import LastSequences, NumAccepted
 from gradquorum.core.inputs.arguments import check_count, check_timeout
 from gradquorum.core.inputs.arrays import as_integer
 from gradquorum.core.system.clock import Deadline, monotonic
@@ -155,6 +155,8 @@ class SyncReplicas:
         self._heard: list[int] = []
         """For each worker the last sequence judged before `_heard_step` was published. Guarded by _running."""
         self._heard_step = 0
+        self._updated_step = 0
+        """The step that the last update of `Parameters` has published. Guarded by _running."""
         self._has_backups = False
         self._backups_checked_at = 0.0
         """Monotonic time of the last check for backup workers. Guarded by _running, like `_has_backups`."""
@@ -165,7 +167,9 @@ class SyncReplicas:
         """
         if self._update is not None:
             self._heard, self._heard_step = self._last_sequences(), group.global_step
-            if num_found := target_of(group).num_workers_found:
+            # On Ray a new chief takes the parameters of the last one over, so its workers may stay.
+            takes_over = isinstance(self._update, Parameters) and not isinstance(target_of(group).address, str | None)
+            if (num_found := target_of(group).num_workers_found) and not takes_over:
                 _logger.warning(
                     "%d workers were here before this chief's group was opened. If they are those of a chief that was "
                     "killed, they train on its parameters: end its round by attach(shared_name, "
@@ -271,7 +275,7 @@ class SyncReplicas:
                 if isinstance(update, Parameters):
                     made += 1
                     with _until_closed():
-                        self._heard, self._heard_step = self._last_sequences(), update.step
+                        self._heard, self._heard_step = self._last_sequences(), self._updated_step
                     continue
                 assert self._taken is not None
                 gradient, step = self._taken
@@ -291,7 +295,7 @@ class SyncReplicas:
         """Take a round. `Parameters` apply it and publish the step in the same call; for others `_taken` keeps it."""
         if isinstance(update, Parameters):
             try:
-                update.update(num_required, timeout=timeout)
+                self._updated_step = update.update(num_required, timeout=timeout).step + 1
             except ParametersClosedError:
                 if self._group.closed:
                     raise
@@ -367,7 +371,7 @@ class SyncReplicas:
         )
 
     def _last_sequences(self) -> list[int]:
-        return [self._group.last_sequence(worker) for worker in range(self._num_workers)]
+        return target_of(self._group).control(LastSequences(self._num_workers))
 
     def _raise_failure(self) -> None:
         """Raise the oldest failure of a worker, once."""

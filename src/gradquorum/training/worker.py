@@ -7,11 +7,17 @@ import logging
 import os
 from collections.abc import Callable, Iterator
 from types import TracebackType
-from typing import Any, Self, SupportsFloat
+from typing import Any, Self, SupportsFloat, cast
 
 from gradquorum.api.base import AbstractAccumulator
-from gradquorum.api.internal import offer, spec_of, target_of
-from gradquorum.core.errors import CancelledError, ClosedError, DeadlineExceededError, ParametersClosedError
+from gradquorum.api.internal import begin_at, offer, spec_of, target_of
+from gradquorum.core.errors import (
+    CancelledError,
+    ClosedError,
+    DeadlineExceededError,
+    GradientsLostError,
+    ParametersClosedError,
+)
 from gradquorum.core.host.control import NumAccepted
 from gradquorum.core.inputs.arguments import check_timeout
 from gradquorum.core.system.clock import Deadline
@@ -90,22 +96,28 @@ class ReplicaWorker:
         """
         deadline = Deadline(check_timeout(timeout))
         with self._detect_close():
-            if self._wait_for is not None and os.getpid() == self._process:  # in a forked child `begin` raises
-                self._wait(self._wait_for, deadline)
-                self._wait_for = None
-            step: int = self._worker.begin()
-        return step
+            while True:
+                try:
+                    return self._begin(deadline)
+                except GradientsLostError:
+                    self._wait_for = None  # the round may need them still
 
-    def _wait(self, step: int, deadline: Deadline) -> None:
-        """Wait until a step is published, or the round needs a gradient of the already published step."""
+    def _begin(self, deadline: Deadline) -> int:
+        published = None
+        if self._wait_for is not None and os.getpid() == self._process:  # in a forked child `begin` raises
+            published = self._wait(self._wait_for, deadline)
+            self._wait_for = None
+        return cast(int, self._worker.begin()) if published is None else begin_at(self._worker, published)
+
+    def _wait(self, step: int, deadline: Deadline) -> int | None:
+        """Wait until a step is published and return the published one; None if the round needs a gradient before."""
         wait = LongWait()
         while True:
             try:
-                self._group.wait_published(step, timeout=deadline.left(_POLL_SECONDS))
-                return
+                return self._group.wait_published(step, timeout=deadline.left(_POLL_SECONDS))
             except DeadlineExceededError as error:
                 if self._is_wanted():
-                    return
+                    return None
                 if deadline.passed:
                     raise DeadlineExceededError(
                         f"begin: have {error.have}, need {step} after {deadline.timeout} s", have=error.have, need=step
@@ -158,7 +170,7 @@ class ReplicaWorker:
         """
         options = {"weight": weight, "copy": copy, "timeout": timeout}
         with self._detect_close():
-            receipt = offer(self._worker, gradient, options)
+            receipt = self._offer(gradient, options)
         if receipt.status is ApplyStatus.REFUSED and self._wait_for is not None and not self._has_warned:
             self._has_warned = True
             _logger.warning(
@@ -169,6 +181,11 @@ class ReplicaWorker:
             )
         self._wait_for = self._next_step(receipt)
         return receipt
+
+    def _offer(self, gradient: Any, options: dict[str, Any]) -> ApplyReceipt:
+        while True:
+            with contextlib.suppress(GradientsLostError):  # of earlier ones; `begin` finds out if they are needed
+                return offer(self._worker, gradient, options)
 
     def _next_step(self, receipt: ApplyReceipt) -> int | None:
         """Return the step to wait for after this receipt; None to continue with the published one."""

@@ -1,4 +1,4 @@
-"""Anybody can be killed at any moment, and every gradient is in exactly one take."""
+"""Anybody can be killed at any moment, and no gradient is lost unnoticed or counts twice."""
 
 import os
 import secrets
@@ -11,13 +11,22 @@ import pytest
 ROOT = Path(__file__).parents[3]
 
 
-@pytest.mark.ray
-@pytest.mark.slow
-@pytest.mark.timeout(500)
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(500)]
+
+
 def test_every_accepted_gradient_is_in_one_take_or_named_once_and_then_in_one_take():
+    run("chaos", 15)
+
+
+@pytest.mark.parametrize("num_kills", [5, pytest.param(25, marks=pytest.mark.soak)])
+def test_training_ends_with_the_bits_of_an_undisturbed_one(num_kills):
+    run("chaos_training", num_kills)
+
+
+def run(program, num_kills):
     pytest.importorskip("ray")
     seed = int.from_bytes(os.urandom(4), "big")
-    command = [sys.executable, "-m", "tests.targets.ray.chaos", "--kills", "15", "--seed", str(seed)]
+    command = [sys.executable, "-m", f"tests.targets.ray.{program}", "--kills", str(num_kills), "--seed", str(seed)]
     # A token of its own: an earlier `ray.init` here turns authentication on, with a token that the child cannot find.
     authentication = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}
     environment = {**os.environ, **authentication, "PYTHONPATH": str(ROOT)}

@@ -10,7 +10,7 @@ import pytest
 import gradquorum as gq
 from gradquorum.core.system import clock
 from gradquorum.ray import Target
-from gradquorum.targets.ray.client import session
+from gradquorum.targets.ray.client import calls, session
 from tests.support import TIMEOUT, Call, assert_rows, look_into, wait_until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
@@ -72,7 +72,7 @@ def test_shards_that_cannot_be_placed_are_named_and_removed_when_the_time_is_up(
         gq.attach(name, Target(start_timeout=0.5))
     assert len(named(ray_cluster, name)) == 3  # the first constructor is still waiting
 
-    for module in (clock, session):
+    for module in (clock, calls, session):
         monkeypatch.setattr(module, "monotonic", lambda: time.monotonic() + 3600)
     assert "start_timeout" in str(making.error())
     assert named(ray_cluster, name) == []

@@ -37,6 +37,9 @@ def values_at(num_rows: int) -> int:
 def parts_of(indices: NDArray[np.int64], num_parts: int, bounds: tuple[int, ...] | None = None) -> NDArray[np.intp]:
     """Return for each id the part that it belongs to.
 
+    Without bounds, each run of `num_parts` consecutive ids gives one id to every part, rotated by a hash of the run's
+    number. So the parts are even, also for ids with a stride, and that number is the id's slot in its part.
+
     Args:
         indices: ids, `[n]`.
         num_parts: how many there are.
@@ -44,8 +47,17 @@ def parts_of(indices: NDArray[np.int64], num_parts: int, bounds: tuple[int, ...]
     """
     if bounds is not None:
         return np.searchsorted(np.array(bounds, np.int64), indices, side="right")
-    hashed = (indices.view(np.uint64) * _MIX) >> _HIGH
-    return (hashed % np.uint64(num_parts)).astype(np.intp)
+    runs, places = np.divmod(indices.view(np.uint64), np.uint64(num_parts))
+    return ((places + _hashed(runs)) % np.uint64(num_parts)).astype(np.intp)
+
+
+def ids_in_slots(slots: NDArray[np.int64], part: int, num_parts: int) -> NDArray[np.int64]:
+    """Return the ids that these slots of a part hold: the inverse of `parts_of` without bounds."""
+    return slots * num_parts + (part - _hashed(slots.view(np.uint64)).view(np.int64)) % num_parts
+
+
+def _hashed(runs: NDArray[np.uint64]) -> NDArray[np.uint64]:
+    return (runs * _MIX) >> _HIGH
 
 
 def split(

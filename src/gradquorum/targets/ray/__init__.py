@@ -4,7 +4,8 @@ The layers, each importing only from those below it:
 
 * `client`: runs in the workers and the taker.
 * `coordinator`: judges gradients and serves takes by metadata alone, and rolls the round back when an actor dies.
-* `shard`: holds rows and does the arithmetic.
+* `shard`: holds the rows of gradients and does the arithmetic.
+* `tables`: a shard's part of the tables of `Parameters`.
 * `protocol`, `cluster`, `options`: messages, access to Ray, and `gradquorum.ray.Target`.
 
 An *incarnation* is the life of a round between two actor failures. A failure makes the open round *void*: the next

@@ -89,6 +89,11 @@ def actor_name(name: str) -> dict[str, str]:
     return {"name": PREFIX + name, "namespace": f"{PREFIX}{runtime_context().namespace}"}
 
 
+def shard_name(shared_name: str, index: int, coordinator_id: str | None) -> str:
+    """Return the name of a shard."""
+    return f"{shared_name}:shard:{index}:{coordinator_id}"
+
+
 def find_actor(name: str) -> Any:
     """Return our actor of that name; None if there is none, or it is dead and will not be restarted.
 
@@ -105,6 +110,13 @@ def find_actor(name: str) -> Any:
         return None
     except (AttributeError, ray.exceptions.RaySystemError) as error:
         raise shut_down_error() from error
+
+
+def is_running(actor: Any) -> bool:
+    """Return whether Ray has placed and started an actor. It has no public way to tell without its dashboard."""
+    from ray._private import state
+
+    return bool(state.actors(actor_id(actor)).get("State") == "ALIVE")
 
 
 def actor_id(actor: Any) -> str | None:

@@ -1,10 +1,10 @@
-"""The shard actor: it holds the rows of its ids, and merges them as the coordinator's plans say."""
+"""The shard actor: it holds the rows of its ids, merges them as the coordinator's plans say, and hosts their tables."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, TypeVar
 
 import numpy as np
@@ -13,12 +13,18 @@ from gradquorum.core.engine.records import DenseParts, SparseParts
 from gradquorum.core.errors import ClosedError, GradQuorumError, ResourceExhaustedError, UnavailableError
 from gradquorum.core.host.reducers import make_reducers
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
+from gradquorum.core.values.norms import Norm, norm_of
 from gradquorum.targets.ray.cluster import actor_id, find_actor, runtime_context
 from gradquorum.targets.ray.protocol.codec import unpack_plans, unpack_rows
-from gradquorum.targets.ray.protocol.messages import Entry, Failure, Key, Plan, RollbackPoint, Rows, Void
+from gradquorum.targets.ray.protocol.messages import Entry, Failure, Key, Plan, RollbackPoint, Rows, Stamp, Void
+from gradquorum.targets.ray.protocol.parameters import Order, TableStatus
 from gradquorum.targets.ray.protocol.sharding import dense_shard
+from gradquorum.targets.ray.tables import ShardTables
+from gradquorum.targets.store import Wanted
 
 R = TypeVar("R")
+Logs = Iterator[tuple[Plan, list[Any]]]
+"""Plans, each with its blocks."""
 
 _RETRY_SECONDS = 0.2
 
@@ -29,7 +35,8 @@ class Shard:
     The coordinator numbers the incarnations, and no rows survive into the next one. Arrays stay in Ray's shared memory
     for as long as they are held.
 
-    `owner` is the shared name and the actor id of its coordinator. The shard ends when that is dead for good.
+    `owner` is the shared name and the actor id of its coordinator. The shard ends when that is dead for good, and
+    no `Parameters` need it any more.
     """
 
     def __init__(self, spec: RoundSpec, index: int, num_shards: int, owner: tuple[str, str] | None = None) -> None:
@@ -47,25 +54,30 @@ class Shard:
         self._held: dict[Key, dict[int, Any]] = {}
         """By key and member: `Rows`, or a block of this engine's that was compacted."""
         self._ended_sessions: set[bytes] = set()
-        self._ending = None if owner is None else asyncio.ensure_future(_end_after(*owner))
+        self._tables = ShardTables(spec, index, num_shards)
+        self._ending = None if owner is None else asyncio.ensure_future(_end_after(*owner, self._tables))
 
     # Recovery
 
     async def keepalive(self) -> None:
-        """Never return: the call fails when the actor dies, which tells the coordinator."""
+        """Never return: the call fails when the actor dies, which tells the coordinator.
+
+        Its reference fails when the caller dies, which tells `ShardTables`.
+        """
         await asyncio.Event().wait()
 
     async def rollback_point(self) -> RollbackPoint | None:
         """Return the latest rollback point that the coordinator has recorded."""
         return self._recorded
 
-    async def begin(self, recorded: RollbackPoint) -> None:
-        """Begin an incarnation with no rows. A delayed call for an older one is ignored."""
+    async def begin(self, recorded: RollbackPoint) -> TableStatus:
+        """Begin an incarnation with no gradients. A delayed call for an older one is ignored."""
         if recorded.incarnation < self._incarnation:
-            return
+            return self._tables.status
         self._incarnation = recorded.incarnation
         self._recorded = recorded
         self._held.clear()
+        return self._tables.begin(recorded.incarnation)
 
     async def record(self, recorded: RollbackPoint) -> Void | None:
         """Store a rollback point, unless a newer one has overtaken it."""
@@ -98,11 +110,44 @@ class Shard:
         for key in [key for key in self._held if key[0] == session and key not in keep]:
             del self._held[key]
 
+    # Parameters
+
+    async def lookup(self, ids: Wanted, stamp: Stamp, timeout: float | None, waits_for_maker: bool) -> Any:
+        return await self.on_tables(ShardTables.lookup, ids, stamp, timeout, waits_for_maker)
+
+    async def update(self, order: Order) -> Failure | Void | None:
+        """Merge a round and step the tables by it, without letting any other call in between."""
+        if order.stamp[0] != self._incarnation:
+            return Void("a shard was restarted")
+        if order.recorded is not None:
+            await self.record(order.recorded)
+        try:
+            self._tables.update(order, self._merged(self._logs(order.plans)))
+        except (GradQuorumError, MemoryError) as error:
+            return _failure(error)
+        return None
+
+    async def norm(self, incarnation: int, plans: Sequence[Plan]) -> Any:
+        """Return the norm of this shard's part of a merged round."""
+
+        def norm(logs: Logs) -> Norm:
+            here = [member for member in self._merged(logs) if member is not None]
+            return Norm.of(norm_of(member[1] if isinstance(member, tuple) else member) for member in here)
+
+        return await self._work(incarnation, plans, norm)
+
+    async def on_tables(self, method: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
+        """Call a method of `ShardTables`."""
+        try:
+            return await method(self._tables, *arguments)
+        except (GradQuorumError, MemoryError, OSError) as error:
+            return _failure(error)
+
     # Arithmetic
 
     async def merge(self, incarnation: int, plans: Sequence[Plan]) -> Any:
         """Merge the plans, and return a result for each member; None for a dense member on another shard."""
-        return await self._work(incarnation, plans, self._merge)
+        return await self._work(incarnation, plans, lambda logs: list(self._merged(logs)))
 
     async def merge_remotely(self, incarnation: int, plans: Sequence[Plan]) -> tuple[Any, Any]:
         """Like `merge`, with two returns: the error, if any, and the results, which can then stay on this node."""
@@ -122,7 +167,7 @@ class Shard:
             The bytes of the distinct rows, and those of each member's new block (None if nothing was compacted).
         """
 
-        def compact(logs: Iterator[tuple[Plan, list[Any]]]) -> tuple[int, list[Any] | None]:
+        def compact(logs: Logs) -> tuple[int, list[Any] | None]:
             here = [(self._reducers[plan.member], log if self._is_mine[plan.member] else []) for plan, log in logs]
             distinct = sum(reducer.distinct_bytes(log) for reducer, log in here if log)
             num_bytes = sum(block.num_bytes for _, log in here for block in log)
@@ -144,7 +189,7 @@ class Shard:
     async def export(self, incarnation: int, plan: Plan) -> Any:
         """Return the content of the one block of a plan, None if it is not here."""
 
-        def export(logs: Iterator[tuple[Plan, list[Any]]]) -> list[SparseParts | DenseParts | None]:
+        def export(logs: Logs) -> list[SparseParts | DenseParts | None]:
             return [
                 self._reducers[plan.member].export_block(block) if self._is_mine[plan.member] else None
                 for plan, (block,) in logs
@@ -165,24 +210,27 @@ class Shard:
         self._held.setdefault(key, {})[member] = block
         return [block.num_bytes]
 
-    async def _work(
-        self, incarnation: int, plans: Sequence[Plan], do: Callable[[Iterator[tuple[Plan, list[Any]]]], R]
-    ) -> R | Failure | Void:
-        """Run `do` on each plan's blocks in a thread. The rows are looked up first, so `free` cannot interfere."""
+    async def _work(self, incarnation: int, plans: Sequence[Plan], do: Callable[[Logs], R]) -> R | Failure | Void:
+        """Run `do` on each plan's blocks in a thread."""
         if incarnation != self._incarnation:
             return Void("a shard was restarted")
-        held = [[self._find(plan.member, entry) for entry in plan.entries] for plan in plans]
+        logs = self._logs(plans)
 
         def work() -> R | Failure:
             try:
-                return do(
-                    (plan, [self._block(plan, *one) for one in zip(plan.entries, found, strict=True)])
-                    for plan, found in zip(plans, held, strict=True)
-                )
+                return do(logs)
             except (GradQuorumError, MemoryError) as error:
                 return _failure(error)
 
         return await asyncio.get_running_loop().run_in_executor(None, work)
+
+    def _logs(self, plans: Sequence[Plan]) -> Logs:
+        """Find the rows of plans at once, so that `free` cannot interfere; make their blocks when they are needed."""
+        held = [[self._find(plan.member, entry) for entry in plan.entries] for plan in plans]
+        return (
+            (plan, [self._block(plan, *one) for one in zip(plan.entries, found, strict=True)])
+            for plan, found in zip(plans, held, strict=True)
+        )
 
     def _find(self, member: int, entry: Entry) -> Any:
         """Return the rows or the block of an entry, None if this shard has no part of it."""
@@ -204,17 +252,14 @@ class Shard:
             return reducer.block(found.indices, found.values, weight=entry.weight, lend=True)
         return found
 
-    def _merge(self, logs: Iterator[tuple[Plan, list[Any]]]) -> list[Any]:
-        return [
-            self._reducers[plan.member].merge(blocks, plan.shape, plan.num_gradients)
-            if self._is_mine[plan.member]
-            else None
-            for plan, blocks in logs
-        ]
+    def _merged(self, logs: Logs) -> Iterator[Any]:
+        for plan, blocks in logs:
+            is_mine = self._is_mine[plan.member]
+            yield self._reducers[plan.member].merge(blocks, plan.shape, plan.num_gradients) if is_mine else None
 
 
-async def _end_after(shared_name: str, coordinator_id: str) -> None:
-    """End this actor when its coordinator has died and Ray will not restart it, as after `ray.kill`."""
+async def _end_after(shared_name: str, coordinator_id: str, tables: ShardTables) -> None:
+    """End this actor when its coordinator has died and Ray will not restart it, and its tables are not needed."""
     import ray
 
     while True:
@@ -224,6 +269,7 @@ async def _end_after(shared_name: str, coordinator_id: str) -> None:
                 break
             await coordinator.wait_for_death.remote()
         await asyncio.sleep(_RETRY_SECONDS)
+    await tables.outlive_round()
     ray.kill(runtime_context().current_actor)
 
 

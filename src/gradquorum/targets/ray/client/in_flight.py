@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Mapping
 
-from gradquorum.core.errors import UnavailableError
+from gradquorum.core.errors import GradientsLostError, UnavailableError
 from gradquorum.core.rounds.dedup import NO_MARKS, WINDOW, Marks
 from gradquorum.core.rounds.membership import Worker, sort_workers
 from gradquorum.core.rounds.records import ApplyOptions
@@ -146,7 +146,8 @@ class InFlight:
         words = [f"{worker!r}: {[s for w, s in resend if w == worker]}" for worker in dict(resend)]
         if num_lost:
             words.append(f"{num_lost} without a sequence")
-        raise UnavailableError(
+        kind = GradientsLostError if self._resumed is not None and self._resumed.has_parameters else UnavailableError
+        raise kind(
             f"the open round was lost, because {reason}, and with it these accepted gradients; send them again, and "
             f"they count: {'; '.join(words)}",
             outcome_known=outcome_known,

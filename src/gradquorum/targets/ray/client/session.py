@@ -2,39 +2,35 @@
 
 from __future__ import annotations
 
-import concurrent.futures
 import contextlib
 import functools
 import itertools
-import math
 import os
 import secrets
-import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from queue import SimpleQueue
 from typing import Any, NoReturn
 
-from gradquorum.core.errors import ClosedError, GradQuorumError, ResourceExhaustedError, UnavailableError
+from gradquorum.core.errors import ClosedError, GradQuorumError, UnavailableError
 from gradquorum.core.host.control import Operation
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.system.threads import Daemon, KeyLocks
+from gradquorum.targets.ray.client.calls import Caller, future_of, raise_unless_lost
 from gradquorum.targets.ray.client.in_flight import InFlight
 from gradquorum.targets.ray.cluster import (
     ACTOR_OPTIONS,
     actor_id,
     actor_name,
-    connection,
     find_actor,
-    runtime_context,
     shut_down_error,
     without_init,
 )
-from gradquorum.targets.ray.protocol.messages import Abandoned, Failure, Opened, Resumed, Void
+from gradquorum.targets.ray.protocol.messages import Abandoned, Opened, Published, Resumed, Stamp, Void
 
 _RESTART_SECONDS = 60.0
 """How long calls wait for a coordinator or shard that is being restarted."""
@@ -42,14 +38,14 @@ _RETRY_SECONDS = 0.1
 _ABANDON_SECONDS = 3.0
 """How long a constructor that has failed waits for the coordinator to undo it."""
 _POLL_SECONDS = 1.0
-"""How often a waiting call checks that Ray is still connected."""
+"""How often a process tries to reconnect."""
 
 
 _clients: dict[str, Client] = {}
 """By shared name. Adding an entry requires that name's lock in `_connecting`."""
 _connecting = KeyLocks()
-_dropping: SimpleQueue[Client] = SimpleQueue()
-"""The clients with dropped handles to close."""
+_dropping: SimpleQueue[Any] = SimpleQueue()
+"""The callers that have something to release, such as dropped handles."""
 
 
 def client_for(shared_name: str, spec: RoundSpec | None, target: Any, create: bool) -> tuple[Client, int, Opened]:
@@ -113,7 +109,18 @@ def _seconds_left(deadline: Deadline | None) -> float | None:
 def drop(client: Client, number: int) -> None:
     """Queue a handle for closing. Safe in a finalizer, whose thread may hold any of Ray's locks."""
     client.dropped.append(number)
-    _dropping.put(client)
+    release_later(client)
+
+
+def release_later(caller: Any) -> None:
+    """Have a background thread call the `release` of a `Caller`. Safe in a finalizer."""
+    _dropping.put(caller)
+
+
+def stamp_seen(shared_name: str) -> Stamp:
+    """Return the latest stamp that this process has seen of a round."""
+    client = _clients.get(shared_name)
+    return (0, 0) if client is None else client.stamp
 
 
 @functools.cache
@@ -139,28 +146,25 @@ class _GoneError(UnavailableError):
     """The coordinator is about to go, or has gone: a constructor tries again with the next one."""
 
 
-class Client:
+class Client(Caller):
     """This process's session with one coordinator. Any thread may call.
 
-    Guarded by ``_lock``: the fields that `resume` changes. They may be read without it.
+    Guarded by ``_lock``: the fields that `resume` changes. They may be read without it. ``_noting`` guards `stamp`.
     """
 
     def __init__(self, shared_name: str, coordinator: Any) -> None:
-        import ray
-
+        super().__init__()
         self.shared_name = shared_name
         self.coordinator = coordinator
         self.token = secrets.token_bytes(16)
         self.in_flight = InFlight()
-        self._pid = os.getpid()
-        self._ray: Any = ray
-        self._connection = connection(self._ray)
-        self._is_in_task = runtime_context().worker.mode == ray.WORKER_MODE
+        self.stamp: Stamp = (0, 0)
+        """The latest that has come with a published step."""
         self._keepalive = self.submit(coordinator.keepalive, self.token)
         """The pending call by which the coordinator knows that this process is alive."""
         self._watched: Any = None
         """The last keepalive whose failure makes this process reconnect."""
-        self._lock = new_rlock()
+        self._lock, self._noting = new_rlock(), new_rlock()
         self.incarnation = 0
         self.reason = ""
         self.is_durable = False
@@ -177,11 +181,7 @@ class Client:
     @property
     def usable(self) -> bool:
         """Whether calls can succeed: same process, same connection to Ray, and the round not known to be closed."""
-        return not self._over and self._pid == os.getpid() and self._is_connected
-
-    @property
-    def _is_connected(self) -> bool:
-        return self._ray.is_initialized() and connection(self._ray) == self._connection
+        return not self._over and super().usable
 
     @property
     def over(self) -> bool:
@@ -194,63 +194,11 @@ class Client:
 
     # Calls
 
-    def submit(self, method: Any, *arguments: Any) -> Any:
-        """Start a call to an actor. After a shutdown, `method.remote` itself would start a new cluster."""
-        if not self._ray.is_initialized():
-            raise shut_down_error()
-        return method.remote(*arguments)
-
-    def get(self, call: Any, timeout: float | None = None) -> Any:
-        """Wait for a call to an actor and return its answer.
-
-        Raises:
-            GradQuorumError: the actor replied with this error.
-            UnavailableError: Ray was shut down meanwhile.
-            RayError: the call was lost; `GetTimeoutError` if the timeout has passed.
-        """
-        answer = self.wait(call, timeout)
-        if type(answer) is Failure:
-            try:
-                raise answer.error
-            finally:
-                del answer  # else error, traceback and this frame would keep each other
-        return answer
-
-    def wait(self, call: Any, timeout: float | None = None) -> Any:
-        """Like `get`, but return a `Failure` instead of raising its error."""
-        if self._is_in_task:  # then Ray lends the task's CPU to others while it waits
-            return without_init(self._ray.get)(call, timeout=timeout)
-        until = math.inf if timeout is None else monotonic() + timeout
-        if threading.current_thread() is threading.main_thread():
-            return self._wait_in_main_thread(call, until)
-        # Another thread that waits in Ray while that is shut down may stay there for ever:
-        # https://github.com/ray-project/ray/issues/48018
-        answer = _future(call)
-        while not concurrent.futures.wait([answer], min(max(until - monotonic(), 0.0), _POLL_SECONDS)).done:
-            if not self._is_connected:
-                raise shut_down_error()
-            if monotonic() >= until:
-                raise self._ray.exceptions.GetTimeoutError(f"no answer within {timeout} s")
-        return answer.result()
-
-    def _wait_in_main_thread(self, call: Any, until: float) -> Any:
-        """Wait in `ray.get`. Ctrl-C could leave a future's lock held, which would block Ray's thread and all calls."""
-        while self._is_connected:
-            try:
-                return without_init(self._ray.get)(call, timeout=min(max(until - monotonic(), 0.0), _POLL_SECONDS))
-            except self._ray.exceptions.GetTimeoutError:
-                if monotonic() >= until:
-                    raise
-        raise shut_down_error()
-
     def check(self) -> None:
         """Raise if there is no round any more."""
-        if self._pid != os.getpid():
-            raise ClosedError("this handle belongs to the parent of this forked process; make a new one here")
-        if self._over:
+        if self._over and self._pid == os.getpid():
             raise ClosedError("the round has been closed; make a new accumulator or group to go on")
-        if not self._is_connected:
-            raise UnavailableError("the connection to Ray that this handle was made over has ended; make a new handle")
+        super().check()
 
     def ask(self, method: Any, number: int, *arguments: Any, once: bool = False) -> Any:
         """Call a method of the coordinator on a handle, retrying after a rollback, and return the answer."""
@@ -408,6 +356,12 @@ class Client:
             with contextlib.suppress(ValueError):  # that thread was faster
                 self.dropped.remove(number)
 
+    def note(self, published: Published) -> int:
+        """Remember the stamp of a published step, and return the step."""
+        with self._noting:
+            self.stamp = max(self.stamp, published.stamp)
+        return published.step
+
     def join(self, worker: Worker) -> None:
         """Remember that a worker is live over this session."""
         if worker not in self._joined:
@@ -440,7 +394,7 @@ class Client:
     def _watch(self, keepalive: Any) -> None:
         """Reconnect when the keepalive ends. Runs outside the main thread, where Ctrl-C could leave a future locked."""
         with contextlib.suppress(UnavailableError):  # the next call reports it
-            _future(keepalive).add_done_callback(self._reconnect)
+            future_of(keepalive).add_done_callback(self._reconnect)
 
     def _reconnect(self, keepalive: Any) -> None:
         """Reconnect to a restarted coordinator right away: this process may make no other call for a long time."""
@@ -469,12 +423,9 @@ class Client:
             UnavailableError: coordinator and shards do not come back.
             GradQuorumError: an actor has raised an unexpected exception.
         """
-        from ray.exceptions import ObjectStoreFullError, OutOfDiskError, RayActorError, RayError, RayTaskError
+        from ray.exceptions import RayActorError
 
-        if isinstance(error, (ObjectStoreFullError, OutOfDiskError)):
-            raise ResourceExhaustedError(f"Ray has no memory for the gradient: {error}; nothing has changed") from error
-        if isinstance(error, RayTaskError) and not isinstance(error.cause, RayError):
-            raise GradQuorumError(f"an actor of the round {self.shared_name!r} failed: {error.cause!r}") from error
+        raise_unless_lost(error, self.shared_name)
         deadline = monotonic() + _RESTART_SECONDS
         with self._lock:
             while True:
@@ -527,12 +478,3 @@ class Client:
         raise UnavailableError(
             f"the open round was lost, because {self.reason}; each worker's next call says what to send again"
         ) from cause
-
-
-def _future(call: Any) -> concurrent.futures.Future[Any]:
-    """Return the future of a call's answer."""
-    try:
-        future: concurrent.futures.Future[Any] = call.future()
-        return future
-    except AttributeError as error:  # raised inside Ray after its shutdown
-        raise shut_down_error() from error

@@ -11,18 +11,21 @@ import concurrent.futures
 import contextlib
 import functools
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
-from gradquorum.core.errors import GradQuorumError, ResourceExhaustedError, UnavailableError
+from gradquorum.core.errors import DeadlineExceededError, GradQuorumError, ResourceExhaustedError, UnavailableError
 from gradquorum.core.host.control import GetWaitStats
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.rounds.records import Merged
 from gradquorum.core.system.threads import Daemon
+from gradquorum.tables.optimizers import RowOptimizer
 from gradquorum.targets.futures import LongWait, TakeFuture, log_waiting, outcome_of, try_to_resolve
 from gradquorum.targets.ray.client.session import Client, timeouts
 from gradquorum.targets.ray.protocol.messages import Detached, Void
+from gradquorum.targets.ray.protocol.parameters import UpdateRequest
 from gradquorum.targets.ray.protocol.sharding import dense_shard, join_results, owned_copy
+from gradquorum.targets.store import Update
 
 T = TypeVar("T")
 
@@ -104,6 +107,37 @@ class Taker:
             return detached if void is None else void._replace(began=True)
 
         return references, self.take(num_required, timeout, False, lambda detached: detached, merge)
+
+    def update(
+        self, num_required: int, timeout: float | None, optimizers: Sequence[RowOptimizer], max_norm: float | None
+    ) -> Update:
+        """Wait for a round, which the coordinator has the shards apply as soon as it is complete.
+
+        Only if a learning rate is a function does the round come by here: the coordinator then asks for the rates.
+        """
+        self.reclaim()
+        client, left, take, step = self._client, timeouts(timeout), self._client.new_number(), None
+        is_scheduled = any(callable(optimizer.lr) for optimizer in optimizers)
+        rates = None if is_scheduled else tuple([optimizer.learning_rate(0) for optimizer in optimizers])
+
+        def call(seen: int) -> Any:
+            request = UpdateRequest(num_required, next(left), max_norm, rates, step)
+            return client.submit(client.coordinator.update, client.token, seen, self._number, take, request)
+
+        try:
+            while type(answer := client.call_with_retry(call)) is not Update:
+                if answer is None:  # its round was from before a load
+                    take = client.new_number()
+                else:
+                    step = answer.step
+                    rates = tuple([optimizer.learning_rate(step) for optimizer in optimizers])
+                continue  # as in `take`
+            return answer
+        except BaseException as error:
+            if rates is None or not isinstance(error, DeadlineExceededError):  # else nothing is left of the take
+                self._to_give_back[take] = None
+                self._give_back(take)
+            raise
 
     def _send(self, method: Any, seen: int, take: int, request: _Request) -> Any:
         """Call the coordinator's `take` or `enqueue`."""

@@ -7,7 +7,7 @@ import contextlib
 import functools
 import threading
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar, cast
 
 import numpy as np
@@ -20,6 +20,7 @@ from gradquorum.core.inputs.staleness import to_words
 from gradquorum.core.inputs.validation import CheckedGradient, plain_sparse
 from gradquorum.core.rounds.records import ApplyOptions, Merged
 from gradquorum.core.values.receipts import ApplyReceipt
+from gradquorum.tables.optimizers import RowOptimizer
 from gradquorum.targets.interface import AbstractTarget
 from gradquorum.targets.ray.client.apply import Sender
 from gradquorum.targets.ray.client.pipeline import SubmittingTarget
@@ -30,6 +31,7 @@ from gradquorum.targets.ray.cluster import connected_ray
 from gradquorum.targets.ray.options import Target
 from gradquorum.targets.ray.protocol.messages import Detached, Opened
 from gradquorum.targets.ray.protocol.sharding import owned_copy
+from gradquorum.targets.store import Update
 
 T = TypeVar("T")
 
@@ -91,6 +93,11 @@ class RayTarget(AbstractTarget):
         self._taker = Taker(client, number, spec)
         weakref.finalize(self, drop, client, number).atexit = False
 
+    @property
+    def client(self) -> Client:
+        """This process's session with the coordinator."""
+        return self._client
+
     def check_open(self) -> None:
         """Raise if the handle or its round is closed, or the connection to Ray has ended."""
         if self._closed:
@@ -140,6 +147,13 @@ class RayTarget(AbstractTarget):
         """Take a round, and leave each shard's result on its node."""
         return self._taker.take_shards(num_required, timeout)
 
+    def update(
+        self, num_required: int, timeout: float | None, optimizers: Sequence[RowOptimizer], max_norm: float | None
+    ) -> Update:
+        """Take a round, and have the shards step their tables by it."""
+        self.check_open()
+        return self._taker.update(num_required, timeout, optimizers, max_norm)
+
     # Everything else
 
     def control(self, operation: Operation[T]) -> T:
@@ -153,6 +167,7 @@ class RayTarget(AbstractTarget):
                 answer += self._taker.num_kept
             case PublishedStep():
                 self._report()
+                answer = self._client.note(answer)
             case LastSequence(worker):
                 self._client.in_flight.take_over(worker, answer, threading.get_ident())
                 self._report(worker)
@@ -176,8 +191,7 @@ class RayTarget(AbstractTarget):
             return client.submit(client.coordinator.wait_published, client.token, seen, self._number, step, next(left))
 
         # Report losses before each retry: the step may be waiting for the lost gradients.
-        published: int = client.call_with_retry(call, on_void=self._report)
-        return published
+        return client.note(client.call_with_retry(call, on_void=self._report))
 
     def join(self, worker: int | str) -> bool:
         is_elsewhere: bool = self._ask(self._client.coordinator.join_worker, worker)

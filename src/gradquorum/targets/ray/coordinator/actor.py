@@ -25,7 +25,9 @@ from gradquorum.targets.ray.coordinator.placement import is_shard_gone, make_sha
 from gradquorum.targets.ray.coordinator.recovery import Recovery
 from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.coordinator.take import TakeQueue
+from gradquorum.targets.ray.coordinator.update import UpdateHandler
 from gradquorum.targets.ray.protocol.messages import Abandoned, Failure, Opened, Resumed, Void
+from gradquorum.targets.ray.protocol.parameters import UpdateRequest
 from gradquorum.targets.status import RoundStatus
 
 C = TypeVar("C", bound=Callable[..., Coroutine[Any, Any, Any]])
@@ -93,6 +95,7 @@ class Coordinator:
             self.recovery.fail(failure)
         self._leases = Leases(self.recovery)
         self._takes = TakeQueue(self.recovery, self._sessions)
+        self._updates = UpdateHandler(spec, self.recovery, self._takes)
         self._applies = ApplyHandler(self.recovery, self._leases, may_wait=spec.options.max_bytes is not None)
         self._control = ControlHandler(self.recovery, self._leases)
         self._leaving = asyncio.ensure_future(self._end_if_deserted())  # its clients may have died already
@@ -181,9 +184,8 @@ class Coordinator:
         committed = self.recovery.committed
         marks = {worker: committed.marks[worker] for worker in asked if worker in committed.marks}
         watermark = committed.watermark.get(seen)
-        return Resumed(
-            self.recovery.incarnation, self.recovery.reason, marks, watermark, self.recovery.checkpoint is not None
-        )
+        is_durable, has_parameters = self.recovery.checkpoint is not None, self.recovery.binding.status.is_bound
+        return Resumed(self.recovery.incarnation, self.recovery.reason, marks, watermark, is_durable, has_parameters)
 
     async def close(self, token: bytes, number: int, for_all: bool) -> Any:
         """Close a handle, and return how many gradients that discarded. For all, do so even if a shard is gone."""
@@ -253,6 +255,7 @@ class Coordinator:
         self._leases.end_session(session)
         self.recovery.forget_session(session.token)
         self.recovery.flush()
+        await self._updates.end_session(session)
 
     @property
     def _is_deserted(self) -> bool:
@@ -297,8 +300,9 @@ class Coordinator:
                 self.recovery.has_undelivered
             )  # before the sleep, in which the answer to the last delivery gets out
             await asyncio.sleep(_END_SECONDS)
-        for actor in self._actors:
-            ray.kill(actor)
+        if not self.recovery.binding.status.is_bound:  # parameters outlive their round; their shards end themselves
+            for actor in self._actors:
+                ray.kill(actor)
         ray.kill(ray.get_runtime_context().current_actor)
 
     def _get(self, token: bytes, incarnation: int, number: int) -> tuple[Session, Handle] | None:
@@ -360,6 +364,27 @@ class Coordinator:
     @_rpc
     async def give_back(self, token: bytes, take: int) -> bool | Void:
         return await self._takes.give_back(token, take)
+
+    # Parameters
+
+    @_rpc
+    async def update(self, token: bytes, incarnation: int, number: int, take: int, request: UpdateRequest) -> Any:
+        found = self._get(token, incarnation, number)
+        return self.recovery.void() if found is None else await self._updates.update(*found, take, request)
+
+    @_rpc
+    async def pause_updates(self, token: bytes, incarnation: int, pause: int) -> Any:
+        """Needs no handle: parameters may be saved after that of their maker is closed."""
+        session = self._sessions.get(token)
+        return self.recovery.void() if session is None else await self._updates.pause(session, pause)
+
+    @_rpc
+    async def resume_updates(self, token: bytes, incarnation: int, pause: int) -> Void | None:
+        session = self._sessions.get(token)
+        if session is None:
+            return self.recovery.void()
+        await self._updates.resume(session, pause)
+        return None
 
     # Control
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from gradquorum.core.host.control import Discard, LastSequence, Operation
+from gradquorum.core.host.control import Discard, LastSequence, Operation, PublishedStep
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import Deadline
@@ -13,7 +13,7 @@ from gradquorum.targets.ray.coordinator.committed import offered_in
 from gradquorum.targets.ray.coordinator.leases import Leases
 from gradquorum.targets.ray.coordinator.recovery import Recovery
 from gradquorum.targets.ray.coordinator.sessions import Session
-from gradquorum.targets.ray.protocol.messages import Void, WorkerProgress
+from gradquorum.targets.ray.protocol.messages import Published, Void, WorkerProgress
 
 
 class ControlHandler:
@@ -24,10 +24,12 @@ class ControlHandler:
         self._leases = leases
 
     async def run(self, handle: Handle, operation: Operation[Any]) -> Any:
-        """Run a control operation. Two of them also concern the rollback point."""
+        """Run a control operation. Some also concern the rollback point or the shards' tables."""
         if isinstance(operation, LastSequence):
             return await self._progress(handle, operation.worker)
         round_ = self._recovery.host.round
+        if isinstance(operation, PublishedStep):
+            return Published(round_.publication.step, self._recovery.binding.stamp)
         if isinstance(operation, Discard):
             snapshot, serial = round_.snapshot(handle), round_.serial
             result = operation.run(round_, handle)
@@ -38,9 +40,12 @@ class ControlHandler:
 
     async def wait_published(self, handle: Handle, step: int, timeout: float | None) -> Any:
         publication = self._recovery.host.round.publication
+        published: Any
         if timeout == 0 or publication.step >= step:
-            return publication.wait(handle, step, Deadline(0.0))
-        return await self._recovery.in_thread(publication.wait, handle, step, Deadline(timeout))
+            published = publication.wait(handle, step, Deadline(0.0))
+        else:
+            published = await self._recovery.in_thread(publication.wait, handle, step, Deadline(timeout))
+        return published if type(published) is Void else Published(published, self._recovery.binding.stamp)
 
     async def join_worker(self, session: Session, handle: Handle, worker: Worker) -> bool:
         self._recovery.host.round.join(handle, worker)

@@ -11,7 +11,14 @@ from typing import Any
 
 from gradquorum.core.errors import InvalidArgumentError, UnavailableError
 from gradquorum.core.inputs.specs import RoundSpec
-from gradquorum.targets.ray.cluster import ACTOR_OPTIONS, actor_name, find_actor, runtime_context
+from gradquorum.targets.ray.cluster import (
+    ACTOR_OPTIONS,
+    actor_name,
+    find_actor,
+    is_running,
+    runtime_context,
+    shard_name,
+)
 from gradquorum.targets.ray.shard import Shard
 
 _NAMED_OPTIONS = ("num_cpus", "num_gpus", "memory", "accelerator_type", "scheduling_strategy")
@@ -54,11 +61,14 @@ def is_shard_gone(shared_name: str, index: int) -> bool:
 
 
 def _shard_name(shared_name: str, index: int) -> str:
-    return f"{shared_name}:shard:{index}:{runtime_context().get_actor_id()}"
+    return shard_name(shared_name, index, runtime_context().get_actor_id())
 
 
 def _kill_orphans(shared_name: str, coordinator_id: str) -> None:
-    """Kill the shards of earlier coordinators of that name: one that was never placed cannot end itself."""
+    """Kill the shards of earlier coordinators of that name that were never placed, and so cannot end themselves.
+
+    One that runs may still hold the tables of `Parameters`.
+    """
     import ray
 
     ours = actor_name(shared_name)
@@ -66,5 +76,6 @@ def _kill_orphans(shared_name: str, coordinator_id: str) -> None:
     listed: list[Any] = ray.util.list_named_actors(all_namespaces=True)
     for one in listed:
         match = pattern.fullmatch(one["name"])
-        if match and match[2] != coordinator_id and (orphan := find_actor(shared_name + match[1])) is not None:
+        orphan = find_actor(shared_name + match[1]) if match and match[2] != coordinator_id else None
+        if orphan is not None and not is_running(orphan):
             ray.kill(orphan)

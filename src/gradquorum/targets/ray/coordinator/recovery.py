@@ -19,11 +19,13 @@ from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import monotonic
 from gradquorum.targets.ray.cluster import was_restarted
+from gradquorum.targets.ray.coordinator.binding import Binding
 from gradquorum.targets.ray.coordinator.checkpoints import CheckpointFile, CheckpointWriter
 from gradquorum.targets.ray.coordinator.committed import CommittedState
 from gradquorum.targets.ray.coordinator.reducers import RemoteCompactor, RemoteReducer, Shards
 from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.protocol.messages import Key, Void
+from gradquorum.targets.ray.tables import ShardTables
 from gradquorum.targets.status import RoundStatus
 
 _RETRY_SECONDS = 0.1
@@ -84,6 +86,8 @@ class Recovery:
         """Whether recovery has failed for good: there is no state to start from."""
         self.unanswered: set[int] = set()
         """The shards that an incarnation is waiting for in order to begin."""
+        self.binding = Binding()
+        """The same object in all incarnations."""
         self.incarnation = 0
         self.committed: CommittedState
         self.shards: Shards
@@ -129,13 +133,18 @@ class Recovery:
 
     def status(self) -> RoundStatus | str:
         """Return the status of the round, or why it is not running. Never waits."""
-        if self._beginning is None or not self._beginning.done():
+        if self._beginning is None or self.is_beginning:
             return f"it is recovering: {self.reason}" if self._has_begun or was_restarted() else "it is starting"
         if self.is_lost:
             return f"it could not be started or restored: {self._beginning.exception()}"
         if self.checkpoint is None:
             return RoundStatus(self.host.round.overview(), self.host.round.recording(), 0, None)
         return self.checkpoint.saves.status_of(self.host.round)
+
+    @property
+    def is_beginning(self) -> bool:
+        """Whether the next incarnation is not ready yet."""
+        return self._beginning is None or not self._beginning.done()
 
     @property
     def is_new(self) -> bool:
@@ -158,7 +167,7 @@ class Recovery:
 
     def roll_back(self, reason: str) -> None:
         """Declare the open round void and begin the next incarnation."""
-        if self._beginning is None or not self._beginning.done():
+        if self.is_beginning:
             self._must_begin_again = True
             return
         _logger.warning("the open round is void: %s", reason)
@@ -194,7 +203,9 @@ class Recovery:
             # From the clock, so that numbers never repeat, even if no actor remembers the previous one.
             committed.incarnation = self.incarnation = max(self.incarnation, committed.incarnation + 1, time.time_ns())
             self._watch_all()  # before they begin: else one that dies at once would be missed
-            await self._call_all("begin", committed.record()[0])
+            self.binding.learn(await self._call_all("begin", committed.record()[0]))
+            if self.binding.is_lost:
+                await self._call_all("on_tables", ShardTables.lose, self.binding.status.is_recoverable)
             self.shards = Shards(self._actors, self.incarnation, self._bounds, wait)
             reducers = [RemoteReducer(self._spec, member, self.shards) for member in range(len(self._spec.members))]
             compactor = RemoteCompactor(self._spec, reducers, self.shards, self._threads)
@@ -217,6 +228,7 @@ class Recovery:
         if not restored:
             snapshot = committed.snapshot(len(self._spec.members))
             self.host.round.restore(keeper, snapshot, snapshot.members)
+        self.binding.begin(self.incarnation, self.host.round, keeper, committed)
         for session in self._sessions.values():
             session.takes.clear()
             for worker in session.workers:
@@ -353,7 +365,7 @@ class Recovery:
 
     def flush(self) -> None:
         """Tell the shards which keys nobody refers to any more."""
-        if self._beginning is None or not self._beginning.done() or self.is_lost:
+        if self.is_beginning or self.is_lost:
             return
         freed = self.shards.freed
         while freed:

@@ -7,6 +7,7 @@ import functools
 from collections.abc import Mapping
 from typing import Any
 
+from gradquorum.core.rounds.records import Batch
 from gradquorum.core.rounds.waiters import Handle, Ticket
 from gradquorum.core.system.clock import Deadline
 from gradquorum.targets.futures import reclaim_abandoned
@@ -98,24 +99,25 @@ class TakeQueue:
             return await self._recorded()  # a retry: the first call may not have recorded it yet
         session = self._sessions.get(token)
         take = None if session is None else session.takes.get(number)
-        if (
-            session is None
-            or take is None
-            or take.incarnation != self._recovery.incarnation
-            or take.ticket.batch is None
-        ):
+        if session is None or take is None or self.commit(session, number, final=final) is None:
             return self._recovery.void()
-        batch = take.ticket.batch
-        self._recovery.host.round.deliver(take.ticket)
-        self._recovery.committed.commit(batch.contributions, batch.serial, (token, number), is_final=final)
-        take.delivered = True
-        if final:
-            session.forget_take(number)
-        del batch
         try:
             return await self._recorded()
         finally:
             take.is_answered = True
+
+    def commit(self, session: Session, number: int, *, final: bool) -> Batch | None:
+        """Count the round of a take as delivered, and return it; None if the take has none any more."""
+        take = session.takes.get(number)
+        if take is None or take.incarnation != self._recovery.incarnation or take.ticket.batch is None:
+            return None
+        batch = take.ticket.batch
+        self._recovery.host.round.deliver(take.ticket)
+        self._recovery.committed.commit(batch.contributions, batch.serial, (session.token, number), is_final=final)
+        take.delivered = True
+        if final:
+            session.forget_take(number)
+        return batch
 
     async def _recorded(self) -> Void | None:
         return None if await self._recovery.record() else self._recovery.void()

@@ -20,6 +20,8 @@ Key = tuple[bytes, int]
 """The sender's session, and a number that is unique within it."""
 TakeKey = tuple[bytes, int]
 """A session, and the number that it gave to one of its takes."""
+Stamp = tuple[int, int]
+"""An incarnation, and the number of updates of `Parameters` that it has sent to the shards."""
 
 
 class Rows(NamedTuple):
@@ -201,6 +203,14 @@ class Resumed(NamedTuple):
     """The serial of the oldest round that was lost with the client's last incarnation; None if unknown."""
     is_durable: bool
     """Whether the round has a checkpoint file, so that nothing was lost."""
+    has_parameters: bool = False
+
+
+class Published(NamedTuple):
+    """The published step, with the stamp that lookups of it must wait for."""
+
+    step: int
+    stamp: Stamp
 
 
 class Failure(NamedTuple):

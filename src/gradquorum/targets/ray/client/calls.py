@@ -1,0 +1,118 @@
+"""Calls to actors that never start a cluster, and that end when Ray is shut down."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import math
+import os
+import threading
+from typing import Any
+
+from gradquorum.core.errors import ClosedError, GradQuorumError, ResourceExhaustedError, UnavailableError
+from gradquorum.core.system.clock import monotonic
+from gradquorum.targets.ray.cluster import connection, runtime_context, shut_down_error, without_init
+from gradquorum.targets.ray.protocol.messages import Failure
+
+_POLL_SECONDS = 1.0
+"""How often a waiting call checks that Ray is still connected."""
+
+
+class Caller:
+    """Makes calls over the connection to Ray that this process has now. Any thread may call."""
+
+    def __init__(self) -> None:
+        import ray
+
+        self._pid = os.getpid()
+        self._ray: Any = ray
+        self._connection = connection(self._ray)
+        self._is_in_task = runtime_context().worker.mode == ray.WORKER_MODE
+
+    @property
+    def usable(self) -> bool:
+        """Whether calls can succeed: same process, and same connection to Ray."""
+        return self._pid == os.getpid() and self._is_connected
+
+    @property
+    def _is_connected(self) -> bool:
+        return self._ray.is_initialized() and connection(self._ray) == self._connection
+
+    def check(self) -> None:
+        """Raise unless calls can succeed."""
+        if self._pid != os.getpid():
+            raise ClosedError("this handle belongs to the parent of this forked process; make a new one here")
+        if not self._is_connected:
+            raise UnavailableError("the connection to Ray that this handle was made over has ended; make a new handle")
+
+    def submit(self, method: Any, *arguments: Any) -> Any:
+        """Start a call to an actor. After a shutdown, `method.remote` itself would start a new cluster."""
+        if not self._ray.is_initialized():
+            raise shut_down_error()
+        return method.remote(*arguments)
+
+    def get(self, call: Any, timeout: float | None = None) -> Any:
+        """Wait for a call to an actor and return its answer.
+
+        Raises:
+            GradQuorumError: the actor replied with this error.
+            UnavailableError: Ray was shut down meanwhile.
+            RayError: the call was lost; `GetTimeoutError` if the timeout has passed.
+        """
+        answer = self.wait(call, timeout)
+        if type(answer) is Failure:
+            try:
+                raise answer.error
+            finally:
+                del answer  # else error, traceback and this frame would keep each other
+        return answer
+
+    def wait(self, call: Any, timeout: float | None = None) -> Any:
+        """Like `get`, but return a `Failure` instead of raising its error."""
+        if self._is_in_task:  # then Ray lends the task's CPU to others while it waits
+            return without_init(self._ray.get)(call, timeout=timeout)
+        until = math.inf if timeout is None else monotonic() + timeout
+        if threading.current_thread() is threading.main_thread():
+            return self._wait_in_main_thread(call, until)
+        # Another thread that waits in Ray while that is shut down may stay there for ever:
+        # https://github.com/ray-project/ray/issues/48018
+        answer = future_of(call)
+        while not concurrent.futures.wait([answer], min(max(until - monotonic(), 0.0), _POLL_SECONDS)).done:
+            if not self._is_connected:
+                raise shut_down_error()
+            if monotonic() >= until:
+                raise self._ray.exceptions.GetTimeoutError(f"no answer within {timeout} s")
+        return answer.result()
+
+    def _wait_in_main_thread(self, call: Any, until: float) -> Any:
+        """Wait in `ray.get`. Ctrl-C could leave a future's lock held, which would block Ray's thread and all calls."""
+        while self._is_connected:
+            try:
+                return without_init(self._ray.get)(call, timeout=min(max(until - monotonic(), 0.0), _POLL_SECONDS))
+            except self._ray.exceptions.GetTimeoutError:
+                if monotonic() >= until:
+                    raise
+        raise shut_down_error()
+
+
+def raise_unless_lost(error: BaseException | None, shared_name: str) -> None:
+    """Raise for an error of Ray's that no retry mends. Any other means that a call was lost.
+
+    Raises:
+        ResourceExhaustedError: Ray's object store is full.
+        GradQuorumError: an actor has raised an unexpected exception.
+    """
+    from ray.exceptions import ObjectStoreFullError, OutOfDiskError, RayError, RayTaskError
+
+    if isinstance(error, (ObjectStoreFullError, OutOfDiskError)):
+        raise ResourceExhaustedError(f"Ray has no memory for the rows: {error}; nothing has changed") from error
+    if isinstance(error, RayTaskError) and not isinstance(error.cause, RayError):
+        raise GradQuorumError(f"an actor of the round {shared_name!r} failed: {error.cause!r}") from error
+
+
+def future_of(call: Any) -> concurrent.futures.Future[Any]:
+    """Return the future of a call's answer."""
+    try:
+        future: concurrent.futures.Future[Any] = call.future()
+        return future
+    except AttributeError as error:  # raised inside Ray after its shutdown
+        raise shut_down_error() from error

@@ -1,0 +1,193 @@
+"""Lookups of `Parameters` on Ray: one call to each shard for all members, with each id once."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gradquorum.core.engine import get_engine
+from gradquorum.core.engine.partition import parts_of
+from gradquorum.core.errors import (
+    DeadlineExceededError,
+    GradQuorumError,
+    ParametersClosedError,
+    UnavailableError,
+    parameters_lost,
+)
+from gradquorum.core.system.clock import Deadline, monotonic
+from gradquorum.tables.settings import TableSpec
+from gradquorum.tables.view import Rows
+from gradquorum.targets.coalescing import is_coalesced
+from gradquorum.targets.ray.client.calls import Caller, raise_unless_lost
+from gradquorum.targets.ray.client.session import stamp_seen
+from gradquorum.targets.ray.cluster import connected_ray, find_actor
+from gradquorum.targets.ray.protocol.parameters import Version
+from gradquorum.targets.ray.protocol.sharding import owned_copy
+from gradquorum.targets.store import AbstractReader, Wanted
+
+_PIECE_BYTES = 1 << 24
+"""A whole table travels in pieces of this size, since Ray's object store may be much smaller than it."""
+_RESTART_SECONDS = 60.0
+_RETRY_SECONDS = 0.1
+_ANSWER_SECONDS = 5.0
+"""How much longer than its timeout a lookup waits for the answer of a shard."""
+
+
+class Placement(NamedTuple):
+    """Where the rows of a group's tables are."""
+
+    shared_name: str
+    shard_names: tuple[str, ...]
+    tables: dict[str, TableSpec]
+    homes: dict[str, int]
+    """The shard of each dense member."""
+    bounds: tuple[int, ...] | None
+
+    def route(self, name: str, ids: NDArray[np.int64]) -> list[tuple[int, Any]]:
+        """Return the shards that hold any of these ids, each with the positions of its own."""
+        num_shards = len(self.shard_names)
+        if name in self.homes or num_shards == 1:
+            return [(self.homes.get(name, 0), slice(None))]
+        owners = parts_of(ids, num_shards, self.bounds)
+        order = np.argsort(owners.astype(np.min_scalar_type(num_shards)), kind="stable")  # small types sort by radix
+        each = np.split(order, np.cumsum(np.bincount(owners))[:-1])
+        return [(shard, positions) for shard, positions in enumerate(each) if len(positions)]
+
+    def pieces(self, name: str, num_rows: int) -> Iterator[slice]:
+        """Cut so many rows of a table into slices that one call may carry."""
+        shape, dtype = self.tables[name]
+        size = max(_PIECE_BYTES // (8 + math.prod(shape[1:]) * dtype.itemsize), 1)
+        return (slice(start, min(start + size, num_rows)) for start in range(0, num_rows, size))
+
+
+class ShardReader(AbstractReader):
+    """Reads the tables without their coordinator, so it works after their group has closed.
+
+    A reader that `waits_for_maker` waits for lost tables to be restored. That of the maker itself must not.
+    """
+
+    def __init__(
+        self, placement: Placement, shards: tuple[Any, ...], engine: str | None, waits_for_maker: bool
+    ) -> None:
+        self._placement, self._shards, self._engine = placement, shards, engine
+        self._waits_for_maker = waits_for_maker
+        self._caller = Caller()
+        self.last_step = 0
+
+    @property
+    def step(self) -> int:
+        try:
+            return self.lookup({}, _ANSWER_SECONDS).step
+        except GradQuorumError:
+            return self.last_step
+
+    def lookup(self, ids: Wanted, timeout: float | None) -> Rows:
+        tables, deadline = self._placement.tables, Deadline(timeout)
+        large = [name for name, wanted in ids.items() if wanted is None and self._is_large(name)]
+        arrays, step = self._fetch({name: wanted for name, wanted in ids.items() if name not in large}, deadline)
+        for name in large:
+            arrays[name] = np.empty(tables[name].shape, tables[name].dtype.name)
+            for piece in self._placement.pieces(name, len(arrays[name])):
+                found, found_step = self._fetch({name: np.arange(piece.start, piece.stop)}, deadline)
+                arrays[name][piece], step = found[name], min(step, found_step)
+        self.last_step = step
+        return Rows({name: arrays[name] for name in ids}, step)
+
+    def _is_large(self, name: str) -> bool:
+        shape, dtype = self._placement.tables[name]
+        return math.prod(shape) * dtype.itemsize > _PIECE_BYTES
+
+    def _fetch(self, ids: Wanted, deadline: Deadline) -> tuple[dict[str, NDArray[Any]], int]:
+        """Return rows, and the oldest step that they are from."""
+        placement = self._placement
+        requests: dict[int, dict[str, Any]] = {}
+        routes: dict[str, tuple[list[tuple[int, Any]], Any]] = {}
+        for name, wanted in ids.items():
+            if wanted is None and name in placement.homes:
+                requests.setdefault(placement.homes[name], {})[name] = None
+                routes[name] = [(placement.homes[name], slice(None))], None
+                continue
+            distinct, inverse = np.arange(placement.tables[name].shape[0]) if wanted is None else wanted.ravel(), None
+            if not is_coalesced(distinct):
+                distinct, inverse = np.unique(distinct, return_inverse=True)
+            routes[name] = placement.route(name, distinct), inverse
+            for shard, positions in routes[name][0]:
+                requests.setdefault(shard, {})[name] = distinct[positions]
+        answers = self._ask(requests or {0: {}}, deadline)
+        arrays = {}
+        for name, (route, inverse) in routes.items():
+            shape, wanted = placement.tables[name].shape, ids[name]
+            rows = self._joined(name, [(positions, answers[shard][1][name]) for shard, positions in route], inverse)
+            arrays[name] = rows.reshape(shape if wanted is None else wanted.shape + shape[1:])
+        return arrays, min(version.step for version, _ in answers.values())
+
+    def _joined(self, name: str, parts: list[tuple[Any, NDArray[Any]]], inverse: NDArray[Any] | None) -> NDArray[Any]:
+        """Return the rows that the shards have sent as one new matrix, in the order in which they were asked for."""
+        shape, dtype = self._placement.tables[name].shape, np.dtype(self._placement.tables[name].dtype.name)
+        if len(parts) == 1:
+            rows = parts[0][1]
+            if inverse is None:
+                return owned_copy(rows, dtype)
+        else:
+            rows = np.empty((sum(len(part) for _, part in parts), math.prod(shape[1:])), dtype)
+            for positions, part in parts:
+                rows[positions] = part
+        return rows if inverse is None else get_engine(self._engine).gather_rows(rows, inverse, 1)
+
+    def _ask(self, requests: dict[int, dict[str, Any]], deadline: Deadline) -> dict[int, tuple[Version, Any]]:
+        """Return the answers of shards, all of one generation; ask again while a shard is restarted or loaded."""
+        from ray.exceptions import GetTimeoutError, RayError
+
+        caller, give_up_at = self._caller, math.inf
+        while True:
+            caller.check()
+            timeout = None if deadline.timeout is None else deadline.left()
+            options = stamp_seen(self._placement.shared_name), timeout, self._waits_for_maker
+            try:
+                calls = {
+                    shard: caller.submit(self._shards[shard].lookup, requests[shard], *options) for shard in requests
+                }
+                patience = None if timeout is None else timeout + _ANSWER_SECONDS
+                answers = {shard: caller.get(call, patience) for shard, call in calls.items()}
+                if len({version.generation for version, _ in answers.values()}) == 1:
+                    return answers
+            except GetTimeoutError:
+                pass
+            except RayError as error:
+                raise_unless_lost(error, self._placement.shared_name)
+                give_up_at = min(give_up_at, monotonic() + _RESTART_SECONDS)
+                self._check_restarting(error, give_up_at)
+            if deadline.passed:
+                raise DeadlineExceededError(
+                    f"lookup: a shard is still being restarted or restored after {deadline.timeout} s", have=0, need=1
+                )
+            time.sleep(_RETRY_SECONDS)
+
+    def _check_restarting(self, error: Exception, give_up_at: float) -> None:
+        if not self._waits_for_maker:
+            raise parameters_lost() from error
+        if any(find_actor(name) is None for name in self._placement.shard_names):
+            raise ParametersClosedError("these parameters have been closed, or their shards have been ended") from error
+        if monotonic() > give_up_at:
+            raise UnavailableError(f"lookup: a shard does not come back: {error}") from error
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return _attach, (_Connection(), self._placement, self._shards, self._engine, self.last_step)
+
+
+class _Connection:
+    """Connects to Ray when it is unpickled, as a group does. The handles of actors that follow it need that."""
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return connected_ray, ()
+
+
+def _attach(ray: object, placement: Placement, shards: tuple[Any, ...], engine: str | None, step: int) -> ShardReader:
+    reader = ShardReader(placement, shards, engine, waits_for_maker=True)
+    reader.last_step = step
+    return reader

@@ -1,0 +1,344 @@
+"""The maker's side of `Parameters` on Ray. The coordinator orders updates; for all else the maker calls the shards."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import functools
+import logging
+import os
+import secrets
+import weakref
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, TypeVar
+
+import numpy as np
+from msgspec.structs import replace
+from numpy.typing import NDArray
+
+from gradquorum.core.errors import (
+    ClosedError,
+    GradQuorumError,
+    ParametersLostError,
+    UnavailableError,
+    parameters_lost,
+)
+from gradquorum.core.host.control import BindParameters, GlobalStep
+from gradquorum.core.inputs.specs import DenseSpec
+from gradquorum.core.system.locks import new_rlock
+from gradquorum.core.system.signals import HeldSignals
+from gradquorum.tables import checkpoint
+from gradquorum.tables.initializers import Initializer
+from gradquorum.tables.settings import Init, Settings
+from gradquorum.tables.view import Rows
+from gradquorum.targets.ray.client.calls import Caller, raise_unless_lost
+from gradquorum.targets.ray.client.reader import Placement, ShardReader
+from gradquorum.targets.ray.client.session import release_later
+from gradquorum.targets.ray.client.target import RayTarget
+from gradquorum.targets.ray.cluster import actor_id, shard_name
+from gradquorum.targets.ray.protocol.parameters import Layout, TableStatus, Version
+from gradquorum.targets.ray.protocol.sharding import dense_shard
+from gradquorum.targets.ray.tables import ShardTables
+from gradquorum.targets.store import AbstractStore, Update, Wanted, check_fit
+
+R = TypeVar("R")
+
+_MAX_ATTEMPTS = 5
+"""A shard that dies whenever it loads, as for lack of memory, must not keep its maker busy for ever."""
+
+_logger = logging.getLogger("gradquorum")
+
+
+class _Maker(Caller):
+    """A maker's registration with the shards, and its calls to their tables."""
+
+    def __init__(self, shared_name: str, shards: tuple[Any, ...]) -> None:
+        super().__init__()
+        self.token = secrets.token_bytes(16)
+        self._shared_name, self._shards = shared_name, shards
+
+    def join(self, layout: Layout, is_recoverable: bool) -> None:
+        """Register with each shard, which makes its tables if it has none."""
+        keepalives = [[self.submit(shard.keepalive)] for shard in self._shards]  # in a list, or Ray would wait for it
+        self.ask_some(
+            ShardTables.join, {i: (self.token, one, layout, is_recoverable) for i, one in enumerate(keepalives)}
+        )
+
+    def release(self) -> None:
+        """Unregister, as if this process had died: the tables last as long as their round."""
+        self.ask(ShardTables.leave, self.token, False)
+
+    def ask(self, method: Callable[..., Any], *arguments: Any) -> list[Any]:
+        """Call a method of each shard's tables, and return the answers. Raises like `ask_some`."""
+        return self.ask_some(method, dict.fromkeys(range(len(self._shards)), arguments))
+
+    def ask_some(self, method: Callable[..., Any], arguments: Mapping[int, tuple[Any, ...]]) -> list[Any]:
+        """Call a method of the tables of some shards, each with its own arguments. All have ended when this does.
+
+        Raises:
+            ParametersLostError: a shard has died, or has no tables.
+            GradQuorumError, OSError: what one of them answered.
+        """
+        from ray.exceptions import RayError
+
+        self.check()
+        calls = [self.submit(self._shards[shard].on_tables, method, *own) for shard, own in arguments.items()]
+        answers, errors = [], list[Exception]()
+        for call in calls:
+            try:
+                answers.append(self.get(call))
+            except RayError as error:
+                raise_unless_lost(error, self._shared_name)
+                errors.append(parameters_lost())
+            except (GradQuorumError, OSError) as error:
+                errors.append(error)
+        if errors:
+            raise errors[0]
+        return answers
+
+
+class ShardStore(AbstractStore):
+    """Keeps the tables on the shards of a round, and restores them from their checkpoint when a shard has died.
+
+    Guarded by ``_lock``: the pause of updates, and ``_rolled_back_to``.
+    """
+
+    reader: ShardReader
+
+    def __init__(self, target: RayTarget, settings: Settings) -> None:
+        self._target, self._client, self._settings = target, target.client, settings
+        client, members = target.client, target.spec.members
+        name, shards = client.shared_name, client.shards
+        self._placement = Placement(
+            name,
+            tuple(shard_name(name, index, actor_id(client.coordinator)) for index in range(len(shards))),
+            settings.tables,
+            {one: dense_shard(i, len(shards)) for i, one in enumerate(members) if isinstance(members[one], DenseSpec)},
+            client.bounds,
+        )
+        optimizers = {member: replace(optimizer, lr=0.0) for member, optimizer in settings.optimizers.items()}
+        self._layout = Layout(settings.tables, optimizers, client.bounds)
+        self._maker = _Maker(name, shards)
+        self.reader = ShardReader(self._placement, shards, target.spec.options.engine, waits_for_maker=False)
+        self.saved_in = set()
+        self._lock = new_rlock()
+        self._rolled_back_to: int | None = None
+        """The step of a rollback of which the user has not been told yet."""
+        self._has_checkpoint = False
+        self._finalizer = weakref.finalize(self, release_later, self._maker)
+        self._finalizer.atexit = False
+
+    # Pausing and recovering
+
+    @contextlib.contextmanager
+    def _paused(self) -> Iterator[TableStatus | None]:
+        """Keep updates and other makers off the tables, and yield their status; None if their round is over."""
+        number, coordinator = self._client.new_number(), self._client.coordinator
+        with self._lock:
+            try:
+                yield self._ask_coordinator(coordinator.pause_updates, number)
+            finally:
+                self._ask_coordinator(coordinator.resume_updates, number)
+
+    def _ask_coordinator(self, method: Any, number: int) -> Any:
+        with contextlib.suppress(ClosedError):
+            return self._client.ask(method, number)
+        return None
+
+    def _recovering(self, call: Callable[[], R], *, reports: bool = True) -> R:
+        """Make a call on whole tables. If they are lost, restore them, and then say so or make the call again.
+
+        Raises:
+            UnavailableError: they have gone back to their checkpoint, or are lost for good.
+        """
+        for _ in range(_MAX_ATTEMPTS):
+            if reports:
+                self._report_rollback()
+            with contextlib.suppress(ParametersLostError):
+                return call()
+            _again(self._recover)
+        raise parameters_lost()
+
+    def _recover(self) -> None:
+        folder = self._settings.folder
+        with HeldSignals() as signals, self._paused() as status:
+            if status is not None and status.version is not None:  # only a call was lost, or another thread was faster
+                return
+            if status is None or folder is None or not checkpoint.has_checkpoint(folder):
+                raise UnavailableError(str(parameters_lost()))
+            signals.hold()
+            self._rolled_back_to = self._load(folder)
+            _logger.warning("a shard has lost its parameters; all are back at step %d", self._rolled_back_to)
+
+    def _report_rollback(self) -> None:
+        with self._lock:
+            step, self._rolled_back_to = self._rolled_back_to, None
+        if step is not None:
+            raise UnavailableError(
+                f"a shard has lost its parameters, and all have gone back to the checkpoint of step {step}; call "
+                "again, and the training goes on from there",
+                step=step,
+            )
+
+    # Making and closing
+
+    def start(self, inits: Mapping[str, Init], seed: int) -> None:
+        """Attach to the tables if the group has some already; else as on one machine."""
+        try:
+            _again(functools.partial(self._start, inits, seed))
+        except BaseException:
+            self._finalizer()
+            raise
+
+    def _start(self, inits: Mapping[str, Init], seed: int) -> None:
+        folder = self._settings.folder
+        with self._paused() as status:
+            step = self._target.control(GlobalStep())  # raises if the group is closed
+            assert status is not None
+            if status.version is not None:
+                self._maker.join(self._layout, folder is not None)
+                self.reader.last_step = status.version.step
+                return
+            has_checkpoint = folder is not None and checkpoint.has_checkpoint(folder)
+            if status.is_bound and not has_checkpoint:
+                raise UnavailableError(str(parameters_lost()))
+            self._check_fit()
+            try:
+                if folder is not None and has_checkpoint:
+                    self._load(folder)
+                else:
+                    self._initialize(inits, seed, step)
+            except BaseException:
+                with contextlib.suppress(GradQuorumError):
+                    self._maker.ask(ShardTables.leave, self._maker.token, not status.is_bound)
+                raise
+
+    def _check_fit(self) -> None:
+        needed, available = Counter[str](), {}
+        for machine, num_bytes, left in self._maker.ask(ShardTables.memory, self._layout):
+            needed[machine] += num_bytes
+            available[machine] = left
+        for machine, num_bytes in needed.items():
+            check_fit(num_bytes, available[machine], needed.total())
+
+    def _initialize(self, inits: Mapping[str, Init], seed: int, step: int) -> None:
+        self._maker.join(self._layout, self._settings.folder is not None)
+        drawn = {name: init for name, init in inits.items() if isinstance(init, Initializer)}
+        self._maker.ask(ShardTables.draw, drawn, seed)
+        for name, init in inits.items():
+            if isinstance(init, np.ndarray):
+                self._assign(name, None, init)
+        self._commit(step, is_drawn=True)
+
+    def _commit(self, step: int, *, is_drawn: bool) -> None:
+        self._maker.ask(ShardTables.commit, Version(secrets.token_bytes(8), step, is_drawn))
+        self.reader.last_step = step
+
+    def close(self) -> None:
+        self._finalizer.detach()
+        with contextlib.suppress(UnavailableError, ClosedError), self._paused():
+            self._maker.ask(ShardTables.leave, self._maker.token, True)
+
+    # Reading and writing
+
+    def lookup(self, ids: Wanted, timeout: float | None) -> Rows:
+        return self._recovering(functools.partial(self.reader.lookup, ids, timeout), reports=False)
+
+    def export(self, name: str) -> NDArray[Any]:
+        def export() -> NDArray[Any]:
+            with self._paused():
+                return self.reader.lookup({name: None}, None)[name]
+
+        return self._recovering(export)
+
+    def update(self, num_required: int, timeout: float | None) -> Update:
+        folder, optimizers = self._settings.folder, tuple(self._settings.optimizers.values())
+        if folder is not None and not self._has_checkpoint:  # so that there is always one to go back to
+            if not checkpoint.has_checkpoint(folder):
+                self.save(folder)
+            self._has_checkpoint = True
+        try:
+            record = self._recovering(
+                functools.partial(self._target.update, num_required, timeout, optimizers, self._settings.max_norm)
+            )
+        except BaseException as error:
+            if not isinstance(error, GradQuorumError):  # as after Ctrl-C, when the shards make the update all the same
+                self.saved_in.clear()
+            raise
+        self.saved_in.clear()
+        self.reader.last_step = record.step + 1
+        return record
+
+    def assign(self, name: str, ids: NDArray[np.int64] | None, rows: NDArray[Any]) -> None:
+        def assign() -> None:
+            with HeldSignals() as signals, self._paused():
+                signals.hold()
+                self.saved_in.clear()
+                self._assign(name, ids, rows)
+
+        self._recovering(assign)
+
+    def _assign(self, name: str, ids: NDArray[np.int64] | None, rows: NDArray[Any]) -> None:
+        if ids is not None:
+            ids, rows = ids.ravel(), rows.reshape(ids.size, *rows.shape[ids.ndim :])
+        for piece in self._placement.pieces(name, len(rows)):
+            some = np.arange(piece.start, piece.stop) if ids is None else ids[piece]
+            route = self._placement.route(name, some)
+            self._maker.ask_some(ShardTables.assign, {shard: (name, some[at], rows[piece][at]) for shard, at in route})
+
+    # Checkpoints
+
+    def save(self, folder: str) -> None:
+        def save() -> None:
+            with HeldSignals() as signals, self._paused():
+                signals.hold()  # a handler that saves would wait for this save's lock on the folder
+                checkpoint.save(folder, functools.partial(self._write, folder))
+                self.saved_in.add(folder)
+
+        self._recovering(save)
+
+    def _write(self, folder: str) -> checkpoint.Manifest:
+        """Have each shard write its files, and return the manifest of all."""
+        try:
+            versions, each = zip(*self._maker.ask(ShardTables.save, folder), strict=True)
+            for table in (table for saved in each for table in saved.values()):
+                for part in table.parts:
+                    os.stat(os.path.join(folder, part.file))
+        except FileNotFoundError as error:
+            raise OSError(errno.ENOENT, "expected a folder that the chief and all shards reach", folder) from error
+        if len(set(versions)) > 1:
+            raise parameters_lost()
+        tables = {}
+        for name in self._settings.tables:
+            shares = [saved[name] for saved in each if name in saved]
+            tables[name] = replace(shares[0], parts=[part for share in shares for part in share.parts])
+        return checkpoint.Manifest(versions[0].step, tables)
+
+    def restore(self, folder: str) -> None:
+        def restore() -> None:
+            with HeldSignals() as signals, self._paused():
+                self._target.control(BindParameters())  # raises if the group is closed
+                signals.hold()
+                self._load(folder)
+                self._rolled_back_to = None
+
+        _again(restore)
+
+    def _load(self, folder: str) -> int:
+        """Fill the tables from a checkpoint, and return its step. The round follows when the pause ends."""
+        with checkpoint.opened(folder, self._settings) as manifest:
+            self._maker.join(self._layout, self._settings.folder is not None)
+            self._maker.ask(ShardTables.verify, folder, manifest)
+            self._maker.ask(ShardTables.load, folder, manifest)
+        self._commit(manifest.step, is_drawn=False)
+        self.saved_in = {folder}
+        return manifest.step
+
+
+def _again(fill: Callable[[], None]) -> None:
+    """Make a call that fills the tables, and begin again if an actor dies meanwhile."""
+    for _ in range(_MAX_ATTEMPTS - 1):
+        with contextlib.suppress(ParametersLostError):
+            return fill()
+    return fill()

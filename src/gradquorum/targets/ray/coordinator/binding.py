@@ -1,0 +1,78 @@
+"""The coordinator's knowledge of the round's `Parameters`. The shards have the truth; this follows them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from gradquorum.core.rounds.round import Round
+from gradquorum.core.rounds.waiters import Handle
+from gradquorum.targets.ray.coordinator.committed import CommittedState
+from gradquorum.targets.ray.protocol.messages import Stamp
+from gradquorum.targets.ray.protocol.parameters import TableStatus
+
+
+class Binding:
+    """Only the coordinator's event loop calls this.
+
+    Attributes:
+        status: that of all shards together.
+        stamp: that of the last update that was sent to them.
+        first_serial: rounds with a lower serial were detached before a load, and belong to other parameters.
+    """
+
+    def __init__(self) -> None:
+        self.status = TableStatus()
+        self.stamp: Stamp = (0, 0)
+        self.first_serial = 0
+        self._is_new = False
+        """Whether the shards have a generation of tables that the round has not been aligned with."""
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the round has parameters, and they are not whole."""
+        return self.status.is_bound and self.status.version is None
+
+    def learn(self, statuses: Sequence[TableStatus]) -> None:
+        """Take note of what each shard holds. One that was restarted knows nothing."""
+        before, first = self.status, statuses[0]
+        if any(status.is_bound for status in statuses):
+            is_whole = all(status.version == first.version for status in statuses)
+            is_recoverable = any(status.is_recoverable for status in statuses)
+            self.status = first if is_whole else TableStatus(is_bound=True, is_recoverable=is_recoverable)
+        elif before.is_bound and not any(status.is_closed for status in statuses):
+            self.status = before._replace(version=None)
+        else:
+            self.status = TableStatus()
+        if (version := self.status.version) is not None:
+            self._is_new |= before.version is None or before.version.generation != version.generation
+
+    def begin(self, incarnation: int, round_: Round, keeper: Handle, committed: CommittedState) -> None:
+        """Let the round of a new incarnation go on from the step of the shards."""
+        self.stamp, self.first_serial, self._is_new = (incarnation, 0), 0, False
+        if self.status.is_bound:
+            round_.bind_parameters(keeper)
+        if (version := self.status.version) is not None:
+            undelivered = round_.snapshot(keeper).undelivered  # a durable round may have some
+            if version.step != min((batch.step for batch in undelivered), default=round_.step):
+                self._roll_back(version.step, round_, keeper, committed)
+            round_.publish(keeper, version.step)
+
+    def align(self, round_: Round, keeper: Handle, committed: CommittedState) -> bool:
+        """If the tables have been drawn or loaded, publish their step; return whether they were."""
+        version = self.status.version
+        if version is None or not self._is_new:
+            return False
+        self._is_new = False
+        round_.bind_parameters(keeper)
+        if version.is_drawn:
+            round_.publish(keeper, version.step)
+        else:
+            self._roll_back(version.step, round_, keeper, committed)
+        return True
+
+    def _roll_back(self, step: int, round_: Round, keeper: Handle, committed: CommittedState) -> None:
+        snapshot, serial = round_.snapshot(keeper), round_.serial
+        round_.roll_back(keeper, step)
+        detached = [contribution for batch in snapshot.undelivered for contribution in batch.contributions]
+        committed.commit([*detached, *snapshot.log, *snapshot.deferred], serial, None, is_final=True)
+        self.first_serial = round_.serial

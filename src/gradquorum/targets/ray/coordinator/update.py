@@ -1,0 +1,201 @@
+"""The coordinator's side of an update: a take whose round is merged and applied on the shards."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Any
+
+from gradquorum.core.errors import parameters_lost
+from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
+from gradquorum.core.rounds.waiters import Handle
+from gradquorum.core.values.norms import Norm
+from gradquorum.targets.ray.coordinator.recovery import Recovery
+from gradquorum.targets.ray.coordinator.sessions import Session
+from gradquorum.targets.ray.coordinator.take import TakeQueue
+from gradquorum.targets.ray.protocol.messages import Detached, Failure, Plan, TakeKey, Void
+from gradquorum.targets.ray.protocol.parameters import Order, RatesWanted, TableStatus, UpdateRequest, Version
+from gradquorum.targets.ray.tables import ShardTables
+from gradquorum.targets.store import Update, check_round_fits
+
+_logger = logging.getLogger("gradquorum")
+
+
+class UpdateHandler:
+    """Orders updates one at a time, and none while a maker has paused them. Only the event loop calls this."""
+
+    def __init__(self, spec: RoundSpec, recovery: Recovery, takes: TakeQueue) -> None:
+        self._members = tuple(spec.members.items())
+        self._recovery = recovery
+        self._binding = recovery.binding
+        self._takes = takes
+        self._turn = asyncio.Lock()
+        """Held by an update until all shards have made it, and from `pause` to `resume`."""
+        self._paused_by: tuple[bytes, int] | None = None
+
+    # Updates
+
+    async def update(
+        self, session: Session, handle: Handle, number: int, request: UpdateRequest
+    ) -> Update | RatesWanted | Void | None:
+        """Wait for a round, and have the shards apply it. After None the chief begins again with another number."""
+        recovery, incarnation, key = self._recovery, self._recovery.incarnation, (session.token, number)
+        last = self._binding.status.last_update
+        if last is not None and last[0] == key:
+            return last[1]
+        if self._is_step_set():
+            async with self._turn:
+                if incarnation == recovery.incarnation and self._is_step_set():
+                    await self._order(recovery.host.round.step)
+        if incarnation != recovery.incarnation:
+            return recovery.void()
+        self._whole()
+        self._takes.enqueue(session, handle, number, request.num_required, request.timeout, False)
+        detached: Detached | Void | None = await self._takes.wait(session.token, number)
+        if not isinstance(detached, Detached):
+            return detached
+        if request.rates is None or request.step not in (None, detached.step):
+            return RatesWanted(detached.step)
+        async with self._turn:
+            if incarnation != recovery.incarnation:
+                return recovery.void()
+            return await self._apply(session, number, detached, request.rates, request.max_norm)
+
+    def _whole(self) -> Version:
+        if self._binding.status.version is None:
+            raise parameters_lost()
+        return self._binding.status.version
+
+    def _is_step_set(self) -> bool:
+        """Tell whether the step was changed through the group. The tables must follow, or all gradients are stale."""
+        round_ = self._recovery.host.round
+        return round_.step != self._whole().step and round_.oldest_serial == round_.serial
+
+    async def _apply(
+        self, session: Session, number: int, detached: Detached, rates: tuple[float, ...], max_norm: float | None
+    ) -> Update | Void | None:
+        recovery, key, factor = self._recovery, (session.token, number), None
+        self._whole()
+        plans = tuple([plan for plan in detached.plans if plan.member not in detached.left_out])
+        self._check_shapes(plans)
+        if max_norm is not None:
+            incarnation = recovery.incarnation
+            norms = await self._ask_shards(lambda shard: shard.norm.remote(incarnation, plans))
+            if norms is None:
+                return recovery.void()
+            factor = Norm.of(norms).factor(max_norm)
+        # The batch keeps its rows on the shards for as long as it is referred to here.
+        batch = None if session.ended.is_set() else self._takes.commit(session, number, final=True)
+        if batch is None or batch.serial < self._binding.first_serial:
+            return None
+        record = Update(detached.step, detached.num_gradients, detached.workers)
+        is_made = await self._order(detached.step + 1, plans, rates, factor, (key, record))
+        return record if is_made else recovery.void()
+
+    def _check_shapes(self, plans: tuple[Plan, ...]) -> None:
+        for plan in plans:
+            name, member = self._members[plan.member]
+            got = plan.shape if isinstance(member, SparseSpec) else plan.shape[1:]
+            check_round_fits(name, member.shape[1:], got)  # type: ignore[arg-type]  # tables have known shapes
+
+    async def _order(
+        self,
+        step: int,
+        plans: tuple[Plan, ...] = (),
+        rates: tuple[float, ...] = (),
+        factor: float | None = None,
+        update: tuple[TakeKey, Update] | None = None,
+    ) -> bool:
+        """Send the shards an update and publish its step at once; return False if the incarnation ends meanwhile."""
+        recovery, binding, committed = self._recovery, self._binding, self._recovery.committed
+        binding.stamp = (recovery.incarnation, binding.stamp[1] + 1)
+        binding.status = binding.status._replace(version=self._whole()._replace(step=step), last_update=update)
+        recorded, deliveries = None, list[Any]()
+        if not recovery.keeper.closed:
+            recovery.host.round.publish(recovery.keeper, step)
+            committed.capture(recovery.host, recovery.keeper)
+            recorded, deliveries = committed.record()
+        order = Order(binding.stamp, step, plans, rates, factor, update, recorded)
+        try:
+            if await self._ask_shards(lambda shard: shard.update.remote(order)) is None:
+                return False
+        except Exception as error:
+            _logger.warning("a shard has failed in the middle of an update: %s", error)
+            await self._survey()
+            raise parameters_lost() from error
+        if recorded is None or await recovery.save():
+            committed.mark_recorded(deliveries)
+        return True
+
+    async def _ask_shards(self, call: Callable[[Any], Any]) -> list[Any] | None:
+        """Make a call to each shard and return the answers; None if the incarnation has ended.
+
+        Raises:
+            GradQuorumError: what one of them answered.
+        """
+        from ray.exceptions import RayActorError
+
+        recovery, incarnation = self._recovery, self._recovery.incarnation
+        answers = []
+        for pending in [call(shard) for shard in recovery.shards.actors]:
+            try:
+                answers.append(await pending)
+            except RayActorError as error:
+                answers.append(Void(str(error)))
+        if incarnation == recovery.incarnation and any(type(answer) is Void for answer in answers):
+            recovery.roll_back("a shard has died or was restarted")
+        if incarnation != recovery.incarnation:
+            return None
+        for answer in answers:
+            if type(answer) is Failure:
+                raise answer.error
+        return answers
+
+    # Makers
+
+    async def pause(self, session: Session, number: int) -> TableStatus | Void:
+        """Hold updates back until `resume`, so that a maker can work on the tables. Return their status."""
+        if self._paused_by != (session.token, number):  # else it is a retry
+            await self._turn.acquire()
+            if number in session.cancelled or session.ended.is_set():
+                self._turn.release()
+                return self._binding.status
+            self._paused_by = session.token, number
+        return self._binding.status if await self._survey() else self._recovery.void()
+
+    async def resume(self, session: Session, number: int) -> None:
+        """Follow what a maker has done to the tables, and let updates go on."""
+        session.cancelled.append(number)  # its `pause` may still be waiting, or on its way
+        if self._paused_by == (session.token, number):
+            self._paused_by = None
+        else:  # a coordinator that is no more has paused them
+            await self._turn.acquire()
+        try:
+            if not await self._survey():
+                await self._recovery.ready()  # the next incarnation asks the shards, too
+        finally:
+            self._turn.release()
+
+    async def end_session(self, session: Session) -> None:
+        """Let updates go on if a process that had paused them has died."""
+        if self._paused_by is not None and self._paused_by[0] == session.token:
+            await self.resume(session, self._paused_by[1])
+
+    async def _survey(self) -> bool:
+        """Ask the shards for their tables, and let the round follow. Return False if the incarnation has ended."""
+        recovery, binding = self._recovery, self._binding
+        if recovery.is_beginning:
+            return False
+        if recovery.keeper.closed:
+            return True
+        statuses = await self._ask_shards(lambda shard: shard.on_tables.remote(ShardTables.get_status))
+        if statuses is None:
+            return False
+        binding.learn(statuses)
+        if binding.is_lost:
+            arguments = ShardTables.lose, binding.status.is_recoverable
+            return await self._ask_shards(lambda shard: shard.on_tables.remote(*arguments)) is not None
+        if not recovery.keeper.closed and binding.align(recovery.host.round, recovery.keeper, recovery.committed):
+            return await recovery.record()
+        return True

@@ -1,0 +1,81 @@
+"""The messages about the tables of `Parameters`.
+
+The coordinator publishes a step as soon as it has sent the update to the shards. A `Stamp` travels with both, so that a
+lookup can wait at a shard for the updates that its process has heard of. Steps would not do, as they can go back.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from gradquorum.tables.optimizers import RowOptimizer
+from gradquorum.tables.settings import TableSpec
+from gradquorum.targets.ray.protocol.messages import Plan, RollbackPoint, Stamp, TakeKey
+from gradquorum.targets.store import Update
+
+
+class Layout(NamedTuple):
+    """The tables of a group, by member in its order, and how their ids are spread."""
+
+    tables: dict[str, TableSpec]
+    optimizers: dict[str, RowOptimizer]
+    """Without their learning rates, which may be functions and come with each update."""
+    bounds: tuple[int, ...] | None
+
+
+class Version(NamedTuple):
+    """The content of a shard's tables. Parameters are whole if all shards have the same version."""
+
+    generation: bytes
+    """New whenever the tables are drawn or loaded."""
+    step: int
+    is_drawn: bool
+    """Whether the generation began with initial values, not with a checkpoint."""
+
+
+class TableStatus(NamedTuple):
+    """What a shard knows of the parameters, or the coordinator from all shards."""
+
+    is_bound: bool = False
+    """Whether the round has parameters, whole or lost."""
+    is_closed: bool = False
+    """Whether it had some, and their last maker has closed them."""
+    is_recoverable: bool = False
+    """Whether their maker has a checkpoint to go back to."""
+    version: Version | None = None
+    """None unless they are whole."""
+    last_update: tuple[TakeKey, Update] | None = None
+    """For a chief that asks again because the coordinator died before it answered."""
+
+
+class UpdateRequest(NamedTuple):
+    """The chief's request for an update."""
+
+    num_required: int
+    timeout: float | None
+    max_norm: float | None
+    rates: tuple[float, ...] | None
+    """The learning rate of each member; None if they depend on the step, which is not known yet."""
+    step: int | None
+    """The step for which they hold; None for any."""
+
+
+class RatesWanted(NamedTuple):
+    """The answer to a request without the learning rates of its round's step. The round waits for the next request."""
+
+    step: int
+
+
+class Order(NamedTuple):
+    """The coordinator's order to a shard: merge these plans, and step the tables by the result."""
+
+    stamp: Stamp
+    step: int
+    """That of the tables afterwards."""
+    plans: tuple[Plan, ...] = ()
+    rates: tuple[float, ...] = ()
+    factor: float | None = None
+    """What the gradient is scaled by, if it is clipped."""
+    update: tuple[TakeKey, Update] | None = None
+    recorded: RollbackPoint | None = None
+    """It has this update's delivery, and is stored with it, so that no gradient can count twice."""

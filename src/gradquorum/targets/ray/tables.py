@@ -1,0 +1,240 @@
+"""A shard's part of the tables of `Parameters`: its rows, their optimizer state, and the lookups that wait for them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import socket
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gradquorum.core.engine import get_engine
+from gradquorum.core.errors import DeadlineExceededError, InvalidArgumentError, ParametersClosedError, parameters_lost
+from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
+from gradquorum.core.system.memory import available_bytes
+from gradquorum.core.values import norms
+from gradquorum.tables import checkpoint
+from gradquorum.tables.initializers import Initializer
+from gradquorum.tables.share import Share
+from gradquorum.tables.table import Table, aligned_zeros, as_matrix
+from gradquorum.targets.ray.protocol.messages import Stamp
+from gradquorum.targets.ray.protocol.parameters import Layout, Order, TableStatus, Version
+from gradquorum.targets.ray.protocol.sharding import dense_shard
+from gradquorum.targets.store import Wanted
+
+R = TypeVar("R")
+
+
+class ShardTables:
+    """Only the shard's event loop calls this. Updates and lookups run in it, so a lookup never sees half an update.
+
+    Drawing, saving and loading take long and run in a thread, one at a time. Meanwhile their maker has the coordinator
+    hold updates back.
+
+    Attributes:
+        status: what the coordinator asks for after a failure.
+    """
+
+    def __init__(self, spec: RoundSpec, index: int, num_shards: int) -> None:
+        self._spec, self._index, self._num_shards = spec, index, num_shards
+        self._names = tuple(spec.members)
+        self._engine = get_engine(spec.options.engine)
+        self.status = TableStatus()
+        self._tables: dict[str, Table] | None = None
+        self._stamp: Stamp = (0, 0)
+        self._is_round_over = False
+        self._makers: dict[bytes, asyncio.Future[None]] = {}
+        """For each `Parameters` that may write, the task that waits for the death of its process."""
+        self._changed = asyncio.Event()
+        """Set and replaced whenever a wait may be over."""
+        self._working = asyncio.Lock()
+
+    def _set(self, **fields: Any) -> None:
+        """Change the status, and wake all that wait."""
+        self.status = self.status._replace(**fields)
+        changed, self._changed = self._changed, asyncio.Event()
+        changed.set()
+
+    def _allocated(self) -> dict[str, Table]:
+        if self._tables is None:
+            raise parameters_lost()
+        return self._tables
+
+    def _whole(self) -> Version:
+        if self.status.is_closed:
+            raise ParametersClosedError("these parameters have been closed by the process that made them")
+        if self.status.version is None:
+            raise parameters_lost()
+        return self.status.version
+
+    async def _in_thread(self, work: Callable[..., R], *arguments: Any) -> R:
+        async with self._working:
+            return await asyncio.to_thread(work, *arguments)
+
+    # Workers
+
+    async def lookup(
+        self, ids: Wanted, stamp: Stamp, timeout: float | None, waits_for_maker: bool
+    ) -> tuple[Version, dict[str, NDArray[Any]]]:
+        """Return rows as matrices, once the update with that stamp is made.
+
+        With `waits_for_maker` it also waits while tables are being loaded, or are lost and will be.
+        """
+        if self._must_wait(stamp, waits_for_maker):
+            try:
+                async with asyncio.timeout(timeout):
+                    while self._must_wait(stamp, waits_for_maker):
+                        await self._changed.wait()
+            except TimeoutError:
+                raise DeadlineExceededError(
+                    f"lookup: shard {self._index} is still being updated or restored after {timeout} s", have=0, need=1
+                ) from None
+        version, tables, rows = self._whole(), self._allocated(), {}
+        for name, wanted in ids.items():
+            table = tables[name]
+            slots = np.arange(len(table.rows)) if wanted is None else table.share.slots(wanted)
+            rows[name] = self._engine.gather_rows(table.rows, slots, 1)
+        return version, rows
+
+    def _must_wait(self, stamp: Stamp, waits_for_maker: bool) -> bool:
+        status = self.status
+        if self._is_round_over or status.is_closed:
+            return False
+        if status.version is not None:
+            return self._stamp < stamp
+        is_lost_for_good = status.is_bound and not status.is_recoverable and self._tables is None
+        return waits_for_maker and not is_lost_for_good
+
+    # The coordinator
+
+    def begin(self, incarnation: int) -> TableStatus:
+        """End the waits for the updates of earlier incarnations, which will not come any more."""
+        self._stamp = (incarnation, 0)
+        self._set()
+        return self.status
+
+    def update(self, order: Order, merged: Iterable[Any]) -> None:
+        """Step the tables by the merged members of an order's plans. If that fails, they are no longer whole."""
+        version, tables = self._whole(), self._allocated()
+        self._set(version=None)
+        for plan, member in zip(order.plans, merged, strict=True):
+            if member is not None:
+                indices, values = member[:2] if isinstance(member, tuple) else (None, member)
+                values = values if order.factor is None else norms.scale(values, order.factor)
+                table = tables[self._names[plan.member]]
+                table.update(self._engine, order.rates[plan.member], indices, values, self._spec.options.num_threads)
+        self._stamp = order.stamp
+        self._set(version=version._replace(step=order.step), last_update=order.update)
+
+    async def get_status(self) -> TableStatus:
+        return self.status
+
+    async def lose(self, is_recoverable: bool) -> None:
+        """Free the tables, because another shard's are gone or at another step."""
+        self._tables = None
+        self._set(is_bound=True, is_closed=False, is_recoverable=is_recoverable, version=None)
+
+    async def outlive_round(self) -> None:
+        """Return when no maker is left. Until then the tables can be read and saved without their coordinator."""
+        self._is_round_over = True
+        self._set()
+        while self._makers:
+            await self._changed.wait()
+
+    # Makers
+
+    async def memory(self, layout: Layout) -> tuple[str, int, int]:
+        """Return the name of this machine, the bytes that the tables would take here, and those that are left."""
+        needed = 0
+        for name, share in self._shares(layout).items():
+            shape, dtype = layout.tables[name]
+            needed += Table.num_bytes((share.num_rows, *shape[1:]), dtype, layout.optimizers[name])
+        return socket.gethostname(), needed, available_bytes()
+
+    def _shares(self, layout: Layout) -> dict[str, Share]:
+        shares = {}
+        for number, (name, table) in enumerate(layout.tables.items()):
+            if isinstance(self._spec.members[name], SparseSpec):
+                shares[name] = Share(table.shape[0], self._index, self._num_shards, layout.bounds)
+            elif dense_shard(number, self._num_shards) == self._index:
+                shares[name] = Share(table.shape[0])
+        return shares
+
+    async def join(self, maker: bytes, keepalive: list[Any], layout: Layout, is_recoverable: bool) -> None:
+        """Register a maker and its settings. Unless the tables are whole, make new ones of zeros for it to fill.
+
+        `keepalive` holds a call of the maker's that never returns: the reference fails when that process dies.
+        """
+        if self.status.version is None:
+            self._tables = None
+            self._tables = await self._in_thread(self._allocate, layout)
+        for name, table in self._allocated().items():
+            if table.optimizer.kind != layout.optimizers[name].kind:
+                raise InvalidArgumentError(
+                    f"optimizer: {name}: expected {table.optimizer.kind}, as in the Parameters that this group has "
+                    f"already, got {layout.optimizers[name].kind}; close those first, or make another group"
+                )
+        for name, table in self._allocated().items():
+            table.optimizer = layout.optimizers[name]
+        if maker not in self._makers:
+            self._makers[maker] = asyncio.ensure_future(self._leave_with(maker, keepalive[0]))
+        self._set(is_closed=False, is_recoverable=is_recoverable)
+
+    def _allocate(self, layout: Layout) -> dict[str, Table]:
+        tables = {}
+        for name, share in self._shares(layout).items():
+            shape, dtype = (share.num_rows, *layout.tables[name].shape[1:]), layout.tables[name].dtype
+            values = np.ndarray(shape, dtype.name, aligned_zeros(math.prod(shape) * dtype.itemsize))
+            tables[name] = Table(values, layout.optimizers[name], share)
+        return tables
+
+    async def _leave_with(self, maker: bytes, keepalive: Any) -> None:
+        from ray.exceptions import RayError
+
+        with contextlib.suppress(RayError):
+            await keepalive
+        del self._makers[maker]
+        self._set()
+
+    async def leave(self, maker: bytes, closes: bool) -> None:
+        """Unregister a maker. If it `closes` and was the last, free the tables; else they wait for the next one."""
+        if maker in self._makers:
+            self._makers.pop(maker).cancel()
+        if closes and not self._makers:
+            self._tables, self.status = None, TableStatus(is_closed=True)
+        self._set()
+
+    async def draw(self, initializers: Mapping[str, Initializer], seed: int) -> None:
+        """Fill the tables that have an initializer."""
+        for name, table in self._allocated().items():
+            if name in initializers:
+                await self._in_thread(table.draw, initializers[name], seed, name)
+
+    async def assign(self, name: str, ids: NDArray[np.int64], rows: NDArray[Any]) -> None:
+        table = self._allocated()[name]
+        table.rows[table.share.slots(ids)] = as_matrix(rows)
+
+    async def verify(self, folder: str, manifest: checkpoint.Manifest) -> None:
+        await self._in_thread(checkpoint.verify_tables, folder, manifest, self._allocated())
+
+    async def load(self, folder: str, manifest: checkpoint.Manifest) -> None:
+        """Copy a checkpoint into the tables, which are not whole until `commit`."""
+        self._set(version=None)
+        await self._in_thread(checkpoint.load_tables, folder, manifest, self._allocated())
+
+    async def commit(self, version: Version) -> None:
+        """Declare the tables whole."""
+        self._allocated()
+        self._set(is_bound=True, version=version)
+
+    async def save(self, folder: str) -> tuple[Version, dict[str, checkpoint.SavedTable]]:
+        """Write this shard's files of a checkpoint."""
+        version = self._whole()
+        saved = await self._in_thread(checkpoint.write_tables, folder, self._allocated())
+        if self._whole() != version:  # a restarted coordinator has forgotten to hold updates back
+            raise parameters_lost()
+        return version, saved

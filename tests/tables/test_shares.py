@@ -1,0 +1,78 @@
+"""Shares of a table: each id has one slot on one shard, and a checkpoint goes from any shards to any others."""
+
+import math
+
+import numpy as np
+import pytest
+
+import gradquorum as gq
+from gradquorum.core.engine.partition import parts_of
+from gradquorum.tables import checkpoint
+from gradquorum.tables.settings import Settings, TableSpec
+from gradquorum.tables.share import Share
+from gradquorum.tables.table import Table
+
+SPREADS = [(1, None), (2, None), (3, None), (8, None), (3, (4, 9)), (3, (-5, 1000))]
+OPTIMIZER = gq.optim.SparseAdam()
+SETTINGS = Settings({"emb": TableSpec((13, 2), np.dtype("float32"))}, {"emb": OPTIMIZER}, None, None)
+
+
+@pytest.mark.parametrize("num_ids", [1, 7, 64, 1001])
+@pytest.mark.parametrize(("num_shards", "bounds"), SPREADS)
+def test_slots_of_a_shard_hold_exactly_the_ids_that_its_gradients_have(num_ids, num_shards, bounds):
+    ids = np.arange(num_ids)
+    for shard in range(num_shards):
+        share, ours = Share(num_ids, shard, num_shards, bounds), ids[parts_of(ids, num_shards, bounds) == shard]
+        assert share.ids(slice(0, share.num_rows)).tolist() == ids[share.find(ids)].tolist() == ours.tolist()
+        assert share.slots(ours).tolist() == list(range(share.num_rows))
+        assert bounds or share.num_rows <= math.ceil(num_ids / num_shards)
+
+
+def shards_of(num_shards, bounds):
+    shares = [Share(13, shard, num_shards, bounds) for shard in range(num_shards)]
+    return [{"emb": Table(np.zeros((share.num_rows, 2), np.float32), OPTIMIZER, share)} for share in shares]
+
+
+def rows_of(table):
+    return table.share.ids(slice(0, len(table.rows)))[:, None] * [1, 100]
+
+
+def save(folder, shards):
+    def write():
+        first, *others = [checkpoint.write_tables(str(folder), tables)["emb"] for tables in shards]
+        first.parts += [part for other in others for part in other.parts]
+        return checkpoint.Manifest(7, {"emb": first})
+
+    for tables in shards:
+        tables["emb"].rows[...] = rows_of(tables["emb"])
+        tables["emb"].state["exp_avg"][...] = -rows_of(tables["emb"])
+    checkpoint.save(str(folder), write)
+
+
+def load(folder, tables):
+    with checkpoint.opened(str(folder), SETTINGS) as manifest:
+        checkpoint.verify_tables(str(folder), manifest, tables)
+        checkpoint.load_tables(str(folder), manifest, tables)
+    return tables["emb"]
+
+
+@pytest.mark.parametrize("writers", SPREADS)
+def test_checkpoint_of_any_shards_loads_into_any_others(tmp_path, writers):
+    save(tmp_path, shards_of(*writers))
+    for tables in (tables for readers in SPREADS for tables in shards_of(*readers)):
+        table = load(tmp_path, tables)
+        assert table.rows.tolist() == (-table.state["exp_avg"]).tolist() == rows_of(table).tolist()
+
+
+def test_shard_reads_only_its_own_files_if_there_are_as_many_as_before(tmp_path, monkeypatch):
+    save(tmp_path, shards_of(3, None))
+    read, read_part = set(), checkpoint._read_part
+    monkeypatch.setattr(checkpoint, "_read_part", lambda *given: read.add(given[1].shard) or read_part(*given))
+    load(tmp_path, shards_of(3, None)[1])
+    assert read == {(1, 3)}
+
+
+def test_checkpoint_without_the_rows_of_one_shard_is_refused(tmp_path):
+    save(tmp_path, shards_of(3, None)[:2])
+    with pytest.raises(gq.InvalidArgumentError, match="expected each of 13 rows once"):
+        load(tmp_path, shards_of(1, None)[0])

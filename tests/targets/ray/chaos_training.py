@@ -1,0 +1,157 @@
+"""Kills workers, the chief, the coordinator, shards and nodes during a training, and compares its bits at the end.
+
+``python -m tests.targets.ray.chaos_training --kills 20 --seed 1``. The first five kills are one of each kind.
+"""
+
+import argparse
+import tempfile
+import time
+
+import numpy as np
+import ray
+
+import gradquorum as gq
+from gradquorum.targets.ray.local_cluster import confined
+from tests.tables import training
+from tests.targets.ray.chaos import SHARDS, WAIT_SECONDS, make_cluster, patiently
+
+KINDS = ("worker", "chief", "coordinator", "shard", "node")
+NUM_WORKERS = 2
+STEPS_PER_KILL = 30
+MEMBERS = training.members("float32")
+
+
+def make_group(target):
+    return gq.AccumulatorGroup(
+        MEMBERS, "training", target=target, expected_workers=NUM_WORKERS, max_per_worker=1, order="worker"
+    )
+
+
+def make_parameters(group, is_scheduled, **options):
+    optimizer = gq.optim.SparseAdam((lambda step: 0.05 / (1 + step / 100)) if is_scheduled else 0.05)
+    return gq.Parameters(group, optimizer, init=gq.init.Normal(0, 0.3), **options)
+
+
+def undisturbed(num_steps, is_scheduled):
+    group = make_group("local")
+    params = make_parameters(group, is_scheduled)
+    for step in range(num_steps):
+        for worker in range(NUM_WORKERS):
+            group.apply(training.gradient(params, *training.batch(worker, step)), step, worker=worker)
+        params.update(NUM_WORKERS)
+    return [params.export(name).tobytes() for name in MEMBERS]
+
+
+@ray.remote(num_cpus=0)
+class Chief:
+    def __init__(self, folder, is_scheduled):
+        group = make_group(SHARDS)
+        self.params = make_parameters(group, is_scheduled, checkpoint=folder, checkpoint_every=7)
+        self.sync = gq.SyncReplicas(group, NUM_WORKERS, num_workers=NUM_WORKERS, update=self.params)
+
+    def handle(self):
+        return self.params
+
+    def train(self, last_step):
+        """Return the tables of that step, and the steps to which the training went back."""
+        rollbacks = []
+        while True:
+            try:
+                self.sync.run(last_step - self.params.step, timeout=WAIT_SECONDS)
+                if self.params.step == last_step:
+                    return [self.params.export(name).tobytes() for name in MEMBERS], rollbacks
+            except gq.UnavailableError as error:
+                if error.step is not None:
+                    rollbacks.append(error.step)
+                elif error.live is None:
+                    raise
+                time.sleep(0.1)  # for a worker to come back
+
+
+@ray.remote(num_cpus=0)
+class Worker:
+    def work(self, params, index):
+        """The loop of any worker: it handles no error."""
+        sync = gq.SyncReplicas(make_group(SHARDS), NUM_WORKERS, num_workers=NUM_WORKERS, update=None)
+        training.work(sync, params, index)
+
+
+class Chaos:
+    def __init__(self, seed, folder):
+        self.rng, self.options = np.random.default_rng(seed), (folder, seed % 2 == 1)
+        self.cluster = patiently(make_cluster)
+        self.nodes = [self.add_node() for _ in range(2)]
+        ray.init(address=self.cluster.address, log_to_driver=False)
+        self.group, self.chief = make_group(SHARDS), Chief.remote(*self.options)
+        self.params = ray.get(self.chief.handle.remote())  # it outlives that chief
+        self.workers = [self.start_worker(index) for index in range(NUM_WORKERS)]
+
+    def add_node(self):
+        options = {"num_cpus": 1, "resources": {"shard": 1}, "object_store_memory": 128 << 20}
+        return patiently(lambda: self.cluster.add_node(**options))
+
+    def start_worker(self, index):
+        actor = Worker.remote()
+        return actor, actor.work.remote(self.params, index)
+
+    def kill(self, kind):
+        client, which = self.group._target.client, int(self.rng.integers(2))
+        if kind == "node":
+            self.cluster.remove_node(self.nodes.pop(which), allow_graceful=False)
+            self.nodes.append(self.add_node())
+        elif kind in ("coordinator", "shard"):
+            ray.kill(client.coordinator if kind == "coordinator" else client.shards[which], no_restart=False)
+        else:
+            ray.kill(self.chief if kind == "chief" else self.workers[which][0])
+
+    def train(self, last_step, kind=None):
+        """Train up to a step with one kill on the way, and start again who was killed. Any other failure is raised."""
+        call, until = self.chief.train.remote(last_step), time.monotonic() + 2 * WAIT_SECONDS
+        if kind is not None:
+            self.group.wait_published(last_step - int(self.rng.integers(15, STEPS_PER_KILL)), timeout=WAIT_SECONDS)
+            time.sleep(self.rng.random() * 0.02)
+            self.kill(kind)
+        while True:
+            calls = [call, *(work for _, work in self.workers)]
+            done, _ = ray.wait(calls, timeout=max(until - time.monotonic(), 0))
+            assert done, f"stuck at step {self.params.step}"
+            try:
+                answer = ray.get(done[0])
+            except ray.exceptions.RayActorError:
+                if done[0] == call:
+                    self.chief = Chief.remote(*self.options)
+                    call = self.chief.train.remote(last_step)
+                else:
+                    self.workers[calls.index(done[0]) - 1] = self.start_worker(calls.index(done[0]) - 1)
+            else:
+                assert done[0] == call, "the loop of a worker has ended"
+                return answer
+
+    def run(self, num_kills):
+        step = 3
+        tables, _ = self.train(step)
+        for number in range(num_kills):
+            kind, since = KINDS[number] if number < len(KINDS) else self.rng.choice(KINDS), time.monotonic()
+            step += STEPS_PER_KILL
+            tables, rollbacks = self.train(step, kind)
+            print(f"{number}: {kind}; back to {rollbacks}, {time.monotonic() - since:.1f} s", flush=True)
+            assert not rollbacks or kind not in ("worker", "chief"), "an update was lost"
+        assert tables == undisturbed(step, self.options[1])
+
+
+def main():
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--kills", type=int, default=20)
+    parser.add_argument("--seed", type=int, default=0)
+    arguments = parser.parse_args()
+    with confined(), tempfile.TemporaryDirectory() as folder:
+        chaos = Chaos(arguments.seed, folder)
+        try:
+            chaos.run(arguments.kills)
+        finally:
+            ray.shutdown()
+            chaos.cluster.shutdown()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,251 @@
+"""What only `Parameters` on Ray have: shards, makers that come and go, and actors that die (docs/ray.md)."""
+
+import collections
+import gc
+import pickle
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import gradquorum as gq
+from gradquorum.optim import SGD, Adagrad, SparseAdam
+from gradquorum.ray import Target
+from gradquorum.targets.ray.client import calls, reader
+from gradquorum.targets.ray.cluster import find_actor
+from tests.support import TIMEOUT, wait_until
+from tests.tables import test_checkpoints, training
+
+pytestmark = pytest.mark.ray
+
+MEMBERS = {"emb": gq.SparseSpec("float64", (6, 1), "MEAN_BY_COUNT"), "bias": gq.DenseSpec("float64", (1,))}
+ONES = {"emb": (range(6), np.ones((6, 1))), "bias": [1.0]}
+GOLDEN = Path(test_checkpoints.__file__).parent / "golden" / "format-1-shards"
+"""Written once by ``test_checkpoints.trained(3, target=Target(2)).save(GOLDEN)``, and never changed."""
+
+
+def train(target, run_thread, num_steps, *, dtype="float32", load=None, save=None, **options):
+    """Train with three workers, and return the tables."""
+    group = gq.AccumulatorGroup(
+        training.members(dtype), target=target, expected_workers=3, max_per_worker=1, order="worker"
+    )
+    optimizers = {"user": SparseAdam(0.05), "item": gq.optim.RowWiseAdagrad(0.1), "bias": Adagrad(0.1)}
+    with gq.Parameters(group, optimizers, init=gq.init.Normal(0, 0.3), **options) as params:
+        if load is not None:
+            params.load(load)
+        with gq.SyncReplicas(group, 3, num_workers=3, update=params) as sync:
+            workers = [run_thread(training.work, sync, params, index) for index in range(3)]
+            sync.run(num_steps, timeout=TIMEOUT)
+        assert [worker.result() for worker in workers] == [None] * 3
+        if save is not None:
+            params.save(save)
+        return np.concatenate([params.export(name).ravel() for name in optimizers])
+
+
+@pytest.mark.usefixtures("pooled")
+@pytest.mark.parametrize(
+    "shards", [Target(1), Target(2), Target(4), Target(2, bounds=[11])], ids=["1", "2", "4", "range"]
+)
+def test_bits_are_those_of_one_process_and_of_a_server_also_across_saves(server, run_thread, tmp_path, shards):
+    expected = train("local", run_thread, 12).tobytes()
+    assert train(server.address, run_thread, 12).tobytes() == expected
+    assert train(shards, run_thread, 12).tobytes() == expected
+    train(server.address, run_thread, 3, save=tmp_path)
+    train(shards, run_thread, 3, load=tmp_path, save=tmp_path, seed=1)
+    train(Target(2), run_thread, 3, load=tmp_path, save=tmp_path, seed=2)
+    assert train("local", run_thread, 3, load=tmp_path, seed=3).tobytes() == expected
+
+
+@pytest.mark.usefixtures("pooled")
+def test_max_norm_is_that_of_all_shards(run_thread):
+    expected = train("local", run_thread, 8, dtype="float64", max_norm=0.05)
+    assert np.abs(expected - train("local", run_thread, 8, dtype="float64")).max() > 1e-3
+    got = train(Target(4), run_thread, 8, dtype="float64", max_norm=0.05)
+    np.testing.assert_allclose(got, expected, rtol=0, atol=1e-12)
+
+
+@pytest.mark.usefixtures("pooled")
+@pytest.mark.parametrize("target", ["local", Target(2), Target(3)], ids=["local", "2", "3"])
+def test_format_1_written_by_shards_loads_whole(target):
+    with test_checkpoints.trained(0, target=target, seed=9) as params, params._group:
+        params.load(GOLDEN)
+        assert test_checkpoints.future_of(params) == test_checkpoints.future_of(test_checkpoints.trained(3))
+
+
+@pytest.fixture
+def group(pooled):
+    with gq.AccumulatorGroup(MEMBERS, target=Target(2), expected_workers=1, max_per_worker=1) as group:
+        yield group
+
+
+def step(params, times=1):
+    for _ in range(times):
+        assert params._group.apply(ONES, params.step, worker=0)
+        params.update(1, timeout=TIMEOUT)
+
+
+def test_whole_tables_travel_in_pieces(group, monkeypatch):
+    monkeypatch.setattr(reader, "_PIECE_BYTES", 32)
+    with gq.Parameters(group, SGD(), init={"emb": np.arange(6.0)[:, None]}) as params:
+        params.assign("emb", [5, 1, 2, 5, 0], [[-1.0], [-2.0], [-3.0], [-4.0], [-5.0]])
+        assert params.export("emb").ravel().tolist() == [-5, -2, -3, 3, 4, -4]
+
+
+def test_step_of_a_worker_and_of_the_chief_makes_no_other_calls_than_these(group, monkeypatch):
+    made, submit = collections.Counter(), calls.Caller.submit
+
+    def counting(self, method, *arguments):
+        made[method._method_name] += 1
+        return submit(self, method, *arguments)
+
+    with gq.Parameters(group, SGD()) as params, gq.SyncReplicas(group, 1, num_workers=1, update=params) as sync:
+        worker = sync.worker(0)
+        worker.begin()
+        monkeypatch.setattr(calls.Caller, "submit", counting)
+        params.lookup({"emb": [0, 1, 2, 3, 3], "bias": None})
+        worker.apply(ONES)
+        params.update(1)
+        assert worker.begin() == 1
+        assert made == {"lookup": 2, "put": 2, "offer": 1, "update": 1, "wait_published": 1}
+
+
+def test_update_that_ctrl_c_interrupts_is_made_whole_and_close_saves_it(group, tmp_path, monkeypatch):
+    def get_and_interrupt(*arguments, get=calls.Caller.get):
+        monkeypatch.undo()
+        get(*arguments)
+        raise KeyboardInterrupt
+
+    with gq.Parameters(group, SGD(1.0), checkpoint=tmp_path) as params:
+        params.save(tmp_path)
+        group.apply(ONES, worker=0)
+        monkeypatch.setattr(calls.Caller, "get", get_and_interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            params.update(1)
+        assert (params.step, group.published_step, group.num_undelivered) == (1, 1, 0)
+    saved = gq.Parameters(gq.AccumulatorGroup(MEMBERS), SGD(), checkpoint=tmp_path)
+    assert (saved.step, saved.export("emb").tolist()) == (1, [[-1]] * 6)
+
+
+def test_second_parameters_attach_and_the_tables_last_until_both_have_closed(group):
+    first = gq.Parameters(group, SGD(1.0))
+    step(first)
+    with pytest.raises(gq.InvalidArgumentError, match="emb: expected SGD, as in the Parameters that this group has"):
+        gq.Parameters(group, Adagrad())
+    second, handle = gq.Parameters(group, SGD(2.0), init=gq.init.Uniform(5, 6)), pickle.loads(pickle.dumps(first))
+    first.close()
+    step(second)
+    assert (handle.step, handle.export("emb").tolist()) == (2, [[-3]] * 6)
+    second.close()
+    with pytest.raises(gq.ClosedError, match="closed by the process that made them"):
+        handle.lookup({"emb": [0]})
+    with gq.Parameters(group, Adagrad()) as third:
+        assert (third.step, third.export("emb").tolist()) == (2, [[0]] * 6)
+
+
+def test_tables_of_a_maker_that_is_dropped_wait_for_the_next(group):
+    step(gq.Parameters(group, SGD(1.0)))
+    gc.collect()
+    with gq.Parameters(group, SGD()) as params:
+        assert params.export("bias").tolist() == [-1]
+
+
+def test_save_in_another_thread_is_of_one_step(group, run_thread, tmp_path):
+    with gq.Parameters(group, SGD(1.0)) as params:
+        steps = run_thread(step, params, 40)
+        for number in range(5):
+            params.save(tmp_path / str(number))
+        steps.result()
+    for number in range(5):
+        saved = gq.Parameters(gq.AccumulatorGroup(MEMBERS), SGD(), checkpoint=tmp_path / str(number))
+        assert {*saved.export("emb").ravel(), *saved.export("bias")} == {-saved.step}
+
+
+def test_damaged_checkpoint_is_refused_before_any_shard_loads(group, tmp_path):
+    with gq.Parameters(group, SGD(1.0)) as params:
+        params.save(tmp_path)
+        step(params)
+        file = max(tmp_path.glob("rows-*"))
+        file.write_bytes(file.read_bytes()[:-1] + b"\1")
+        with pytest.raises(gq.InvalidArgumentError, match=file.name):
+            params.load(tmp_path)
+        step(params)
+        assert (params.step, params.export("emb").tolist()) == (2, [[-2]] * 6)
+
+
+def test_folder_that_the_shards_do_not_share_is_refused_and_keeps_its_checkpoint(group, tmp_path, monkeypatch):
+    ours, theirs = tmp_path / "ours", tmp_path / "theirs"
+    with gq.Parameters(group, SGD()) as params:
+        params.save(ours)
+        before, write = test_checkpoints.files_in(ours), params._store._maker.ask
+        shutil.copytree(ours, theirs)
+        monkeypatch.setattr(params._store._maker, "ask", lambda method, *_: write(method, str(theirs)))
+        with pytest.raises(OSError, match="a folder that the chief and all shards reach"):
+            params.save(ours)
+        monkeypatch.undo()
+    assert test_checkpoints.files_in(ours) == before
+
+
+# With actors of their own
+
+
+def have_ended(names):
+    return all(find_actor(name) is None for name in names)
+
+
+def test_shards_outlive_their_group_for_its_parameters_only_and_its_name_is_free(ray_cluster, name, tmp_path):
+    group = gq.AccumulatorGroup(MEMBERS, name, target="ray")
+    params = gq.Parameters(group, SGD(1.0))
+    handle, shards = pickle.loads(pickle.dumps(params)), params._store._placement.shard_names
+    step(params)
+    group.close(for_all=True)
+    with gq.AccumulatorGroup({"emb": gq.SparseSpec("float32", (2**40, 64))}, name, target="ray") as again:
+        with pytest.raises(gq.ResourceExhaustedError, match="more machines") as caught:
+            gq.Parameters(again, Adagrad())
+        assert caught.value.needed_bytes == 2 * 2**40 * 64 * 4
+    params.save(tmp_path)
+    assert params.export("emb").tolist() == handle.export("emb").tolist() == [[-1]] * 6
+    params.close()
+    wait_until(lambda: have_ended(shards))
+    with pytest.raises(gq.ClosedError, match="have been closed"):
+        handle.lookup({})
+    ours = f"gradquorum:{name}"
+    wait_until(lambda: not [one for one in ray_cluster.util.list_named_actors(True) if one["name"].startswith(ours)])
+
+
+def test_dead_shard_takes_all_back_to_the_checkpoint_or_every_call_says_so(
+    ray_cluster, name, actors, run_thread, tmp_path
+):
+    group = gq.AccumulatorGroup(MEMBERS, name, target=Target(2))
+    coordinator, shards = actors(group)
+    with gq.Parameters(group, SGD(1.0), checkpoint=tmp_path, checkpoint_every=2) as params:
+        handle = pickle.loads(pickle.dumps(params))
+        step(params, 3)
+        ray_cluster.kill(coordinator, no_restart=False)
+        wait_until(lambda: group._target._client.reason)
+        assert (group.global_step, group.published_step, params.export("emb").tolist()) == (3, 3, [[-3]] * 6)
+
+        update = run_thread(params.update, 1)
+        ray_cluster.kill(shards[1], no_restart=False)
+        with pytest.raises(gq.UnavailableError, match="gone back to the checkpoint of step 2") as caught:
+            update.result()
+        assert (caught.value.step, params.step, group.global_step, group.published_step) == (2, 2, 2, 2)
+        assert handle.export("emb").tolist() == [[-2]] * 6
+        step(params)
+        assert handle.export("emb").tolist() == [[-3]] * 6
+
+    with gq.Parameters(group, SGD(1.0)) as params:
+        handle = pickle.loads(pickle.dumps(params))
+        ray_cluster.kill(shards[0], no_restart=False)
+        for call in (
+            lambda: params.update(1),
+            lambda: params.lookup({"emb": [1]}),
+            lambda: params.save(tmp_path),
+            lambda: handle.lookup({"emb": [0]}),
+            lambda: handle.lookup({"emb": [1]}),
+            lambda: gq.Parameters(group, SGD()),
+        ):
+            with pytest.raises(gq.UnavailableError, match="the parameters are lost"):
+                call()
+        params.load(tmp_path)
+        assert (group.global_step, handle.export("emb").tolist()) == (2, [[-2]] * 6)
