@@ -175,6 +175,13 @@ class Activity:
             times.published = now
             self._update_seconds += now - times.delivered
 
+    def updated(self, step: int) -> None:
+        """Record the end of an update that went on after its step was published, as on Ray."""
+        now, times = monotonic(), self._takes[-1] if self._takes else None
+        if times is not None and times.published is not None and step == times.step + 1:
+            self._update_seconds += now - times.published
+            times.published, self._starts[step % RECENT_STEPS] = now, (step, now)
+
     def restarted(self, step: int, num_here: int) -> None:
         """Record that a step begins anew, with so many gradients: it was set, restored or emptied."""
         self._starts[step % RECENT_STEPS] = step, monotonic()

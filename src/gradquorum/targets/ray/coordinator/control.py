@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from gradquorum.core.errors import GradQuorumError
 from gradquorum.core.host.control import Discard, LastSequence, Operation, PublishedStep
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.waiters import Handle
@@ -38,14 +39,15 @@ class ControlHandler:
             result = operation.run(round_, handle)
         return result if not operation.mutates or await self._recovery.record() else self._recovery.void()
 
-    async def wait_published(self, handle: Handle, step: int, timeout: float | None) -> Any:
-        publication = self._recovery.host.round.publication
-        published: Any
-        if timeout == 0 or publication.step >= step:
-            published = publication.wait(handle, step, Deadline(0.0))
-        else:
-            published = await self._recovery.in_thread(publication.wait, handle, step, Deadline(timeout))
-        return published if type(published) is Void else Published(published, self._recovery.binding.stamp)
+    async def wait_published(self, handle: Handle, step: int, timeout: float | None) -> Published | Void:
+        recovery, incarnation = self._recovery, self._recovery.incarnation
+        try:
+            published = await recovery.host.round.publication.wait_async(handle, step, Deadline(timeout))
+        except GradQuorumError:
+            if incarnation != recovery.incarnation:
+                return recovery.void()
+            raise
+        return Published(published, recovery.binding.stamp)
 
     async def join_worker(self, session: Session, handle: Handle, worker: Worker) -> bool:
         self._recovery.host.round.join(handle, worker)

@@ -124,6 +124,7 @@ class UpdateHandler:
             _logger.warning("a shard has failed in the middle of an update: %s", error)
             await self._survey()
             raise parameters_lost() from error
+        recovery.host.round.activity.updated(step)
         if recorded is None or await recovery.save():
             committed.mark_recorded(deliveries)
         return True
