@@ -158,6 +158,26 @@ def test_specs_take_dtype_shape_and_reduction(spec):
     assert parameters["reduction_type"].default == "MEAN"
 
 
+TORCH_SIGNATURES = {
+    "Embedding": "params, name, *, padding_idx=None",
+    "EmbeddingBag": "params, name, *, mode='mean', include_last_offset=False, padding_idx=None",
+    "make_parameters": "model, optimizer, *, num_workers=None, reduction_type='MEAN_BY_COUNT', init=None, seed=0,"
+    " max_norm=None, checkpoint=None, checkpoint_every=None, **options",
+    "make_replica": "model, params, *, whole=()",
+    "fetch": "replica, ids=()",
+    "load_parameters": "model, params",
+}
+
+
+@pytest.mark.frameworks
+@pytest.mark.parametrize("name", TORCH_SIGNATURES)
+def test_name_for_torch_models_is_exported_and_listed_with_its_signature(name):
+    adapter = pytest.importorskip("gradquorum.torch")
+    assert name in adapter.__all__
+    assert f"`{name}`" in (ROOT / "docs" / "api.md").read_text(encoding="utf-8")
+    assert normal(inspect.signature(getattr(adapter, name))) == f"({TORCH_SIGNATURES[name]})"
+
+
 def public_objects():
     for name in gq.__all__:
         found = getattr(gq, name)

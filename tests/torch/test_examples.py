@@ -132,6 +132,33 @@ def test_torch_quorum(tmp_path):
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.skipif(sys.platform != "linux", reason="the process target is for Linux")
+def test_torch_dlrm():
+    pytest.importorskip("torch")
+    output = output_of(run(ROOT / "examples" / "torch_dlrm.py", OMP_NUM_THREADS="1"))
+    assert float(output.removeprefix("accuracy ")) > 0.85  # the dense features alone give 0.62
+
+
+@pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled")
+def test_torch_dlrm_is_a_program_for_one_process_with_fifteen_lines_changed(capsys):
+    pytest.importorskip("torch")
+    ported = (ROOT / "examples" / "torch_dlrm.py").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "pytorch-and-jax.md").read_text(encoding="utf-8")
+    original, num_changed = ported, 0
+    for hunk in re.search(r"^```diff\n(.*?)^```", page, re.MULTILINE | re.DOTALL)[1].split(" ...\n"):
+        old, new = (re.findall(rf"^\{sign}(.*\n)", hunk, re.MULTILINE) for sign in "-+")
+        assert original.count("".join(new)) == 1
+        original = original.replace("".join(new), "".join(old))
+        num_changed += max(len(old), len(new))
+    assert num_changed <= 15
+    head, start, loop = original.partition("def train(")
+    original = head + start + re.sub(r"(?m)^ {9,}", 8 * " ", loop)  # its body is in no `with` block now
+    assert "gq" not in original
+    exec(original, {"__name__": "__main__"})
+    assert float(capsys.readouterr().out.removeprefix("accuracy ")) > 0.8
+
+
+@pytest.mark.timeout(300)
 def test_jax_word_vectors():
     pytest.importorskip("jax")
     pytest.importorskip("optax")

@@ -16,6 +16,7 @@ from gradquorum.core.inputs.arguments import check_timeout
 from gradquorum.core.inputs.specs import DenseSpec, RoundSpec, SparseSpec
 from gradquorum.core.rounds.records import Merged
 from gradquorum.core.values.receipts import ApplyReceipt
+from gradquorum.tables.settings import TableSpec
 from gradquorum.targets.interface import AbstractTarget
 
 R = TypeVar("R")
@@ -37,6 +38,11 @@ def members_of(accumulator: Any) -> Mapping[str, SparseSpec | DenseSpec]:
     for holder in ("_worker", "_accumulator"):  # a worker of a `SyncReplicas` has a worker, which has an accumulator
         accumulator = getattr(accumulator, holder, accumulator)
     return accumulator._spec.members if isinstance(accumulator, AbstractAccumulator) else {}
+
+
+def tables_of(parameters: Any) -> dict[str, TableSpec]:
+    """Return the shape and dtype of each table of `Parameters`, or of a handle of them."""
+    return dict(parameters._tables)
 
 
 def target_of(accumulator: AbstractAccumulator[Any]) -> AbstractTarget:

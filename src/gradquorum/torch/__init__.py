@@ -1,4 +1,4 @@
-"""PyTorch gradients in and out of accumulators, and gradient accumulation over micro-batches.
+"""PyTorch gradients in and out of accumulators, replicas of models on `Parameters`, and micro-batches.
 
 `import gradquorum.torch as gqt` loads PyTorch; `import gradquorum` does not.
 
@@ -20,11 +20,26 @@ except ModuleNotFoundError as error:
 
 from gradquorum.api.legacy_names import set_public_module as _set_public_module
 from gradquorum.torch.assignment import assign_grads
+from gradquorum.torch.embeddings import Embedding, EmbeddingBag
 from gradquorum.torch.gradients import apply_grad, take_grad
 from gradquorum.torch.micro_batches import MicroBatchAccumulator
 from gradquorum.torch.modules import module_specs
+from gradquorum.torch.parameters import load_parameters, make_parameters
+from gradquorum.torch.replicas import fetch, make_replica
 
-__all__ = ["MicroBatchAccumulator", "apply_grad", "assign_grads", "module_specs", "take_grad"]
+__all__ = [
+    "Embedding",
+    "EmbeddingBag",
+    "MicroBatchAccumulator",
+    "apply_grad",
+    "assign_grads",
+    "fetch",
+    "load_parameters",
+    "make_parameters",
+    "make_replica",
+    "module_specs",
+    "take_grad",
+]
 
 _set_public_module(__name__, map(globals().get, __all__))
 

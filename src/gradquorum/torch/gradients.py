@@ -24,6 +24,7 @@ from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.rounds.records import Merged
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.torch.layouts import for_member
+from gradquorum.torch.replicas import offered_gradients
 
 _Tensor, _Parameter = torch.Tensor, torch.nn.Parameter
 _sparse_coo_tensor = torch.sparse_coo_tensor
@@ -42,7 +43,8 @@ def apply_grad(accumulator: Any, parameter_or_grad: Any, **options: Any) -> Appl
             the kind of the accumulator. For a sparse one, a dense gradient touches its rows that are not all zero. A
             tensor on another device is copied to this machine's memory. For a group, a mapping of these by member, such
             as ``dict(model.named_parameters())``; parameters without a gradient, and None, are left out. Names may
-            differ from the members' by wrappers such as `torch.compile` and `DistributedDataParallel`.
+            differ from the members' by wrappers such as `torch.compile` and `DistributedDataParallel`. Or a whole
+            model, such as one from `make_replica`.
         **options: as for the accumulator's own method: `local_step`, `worker`, `sequence`, `weight`, `timeout`, and
             `copy`, though tensors are always copied.
 
@@ -81,6 +83,9 @@ def apply_grad(accumulator: Any, parameter_or_grad: Any, **options: Any) -> Appl
         if memory is not None:
             receipt: ApplyReceipt = accumulator.apply_grad(*memory, **options)
             return receipt
+    if isinstance(parameter_or_grad, torch.nn.Module):
+        with offered_gradients(parameter_or_grad) as grads:
+            return apply_grad(accumulator, grads, **options)
     is_one = isinstance(parameter_or_grad, torch.Tensor) or not isinstance(parameter_or_grad, Mapping)
     members = members_of(accumulator)
     given = {"grad": parameter_or_grad} if is_one else renamed(parameter_or_grad, members)

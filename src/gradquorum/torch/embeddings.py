@@ -1,0 +1,233 @@
+"""`Embedding` and `EmbeddingBag` for tables that are in `Parameters`."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch.nn.functional import embedding_bag
+
+from gradquorum.api.parameters import Parameters
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.inputs.arrays import as_index_vector, as_integer
+from gradquorum.torch.table_weight import SortedIds, TableWeight
+
+
+def not_compiled(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Keep `torch.compile` out of a function, like `torch.compiler.disable`, but without importing the compiler."""
+
+    @functools.wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        return (torch.compiler.disable(function) if torch.compiler.is_compiling() else function)(*args, **kwargs)
+
+    return call
+
+
+class AbstractEmbedding(torch.nn.Module):  # type: ignore[misc]
+    """Base of the modules that look their rows up in `Parameters`. Their `state_dict` is empty."""
+
+    def __init__(self, params: Parameters, name: str, padding_idx: int | None) -> None:
+        super().__init__()
+        self.weight = TableWeight(params, name)
+        self.num_embeddings, self.embedding_dim = self.weight.table.shape
+        if padding_idx is not None:
+            padding_idx = as_integer("padding_idx", padding_idx)
+            if not -self.num_embeddings <= padding_idx < self.num_embeddings:
+                raise InvalidArgumentError(
+                    f"padding_idx: expected one of the {self.num_embeddings} rows of {name!r}, got {padding_idx}"
+                )
+            padding_idx %= self.num_embeddings
+        self.padding_idx = padding_idx
+
+    def extra_repr(self) -> str:
+        """Describe the table and the options."""
+        padding = "" if self.padding_idx is None else f", padding_idx={self.padding_idx}"
+        return f"{self.weight.member!r}, {self.num_embeddings}, {self.embedding_dim}{padding}"
+
+    def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
+        pass
+
+    def _load_from_state_dict(
+        self, state: Any, prefix: str, metadata: Any, strict: bool, missing: Any, unexpected: list[str], errors: Any
+    ) -> None:
+        unexpected.extend(key for key in state if key.startswith(prefix))
+
+
+class Embedding(AbstractEmbedding):
+    """A `torch.nn.Embedding` that holds no table: each call looks its distinct ids up in `Parameters`.
+
+    Its `weight` has the table's shape and gets a sparse `.grad`, which `apply_grad` offers and `zero_grad` clears. It
+    has no numbers, and computing with it is an error. The module pickles wherever `params` does.
+
+    Args:
+        params: the parameters, or a worker's handle of them.
+        name: their member, a table `[rows, dim]`.
+        padding_idx: a row that gets no gradient.
+
+    Raises:
+        InvalidArgumentError: an argument is invalid.
+
+    Example:
+        >>> import torch, gradquorum as gq, gradquorum.torch as gqt
+        >>> group = gq.AccumulatorGroup({"user": gq.SparseSpec("float32", (1000, 2), "MEAN_BY_COUNT")})
+        >>> params = gq.Parameters(group, gq.optim.SGD(0.5))
+        >>> user = gqt.Embedding(params, "user")
+        >>> user(torch.tensor([7, 3, 7])).sum().backward()
+        >>> _ = gqt.apply_grad(group, user, local_step=0), params.update(1)
+        >>> user(torch.tensor([7, 8])).tolist()
+        [[-1.0, -1.0], [0.0, 0.0]]
+    """
+
+    def __init__(self, params: Parameters, name: str, *, padding_idx: int | None = None) -> None:
+        super().__init__(params, name, padding_idx)
+
+    @not_compiled
+    def forward(self, input: Any) -> Any:
+        """Return the rows of ids of any shape, `[*input.shape, dim]`.
+
+        Raises:
+            InvalidArgumentError: an id is outside the table. Other errors are those of `Parameters.lookup`.
+        """
+        weight = self.weight
+        given = weight.check_ids(input)
+        ids, rows = weight.look_up(given, self.padding_idx)
+        return _Repeat.apply(rows, ids, given.shape).to(weight.device, weight.dtype)
+
+
+class EmbeddingBag(AbstractEmbedding):
+    """A `torch.nn.EmbeddingBag` that holds no table. See `Embedding`.
+
+    Args:
+        params: the parameters, or a worker's handle of them.
+        name: their member, a table `[rows, dim]`.
+        mode: ``"sum"``, ``"mean"`` or ``"max"``.
+        include_last_offset: whether `offsets` ends with the number of ids.
+        padding_idx: a row that is left out of all bags.
+
+    Raises:
+        InvalidArgumentError: an argument is invalid.
+    """
+
+    def __init__(
+        self,
+        params: Parameters,
+        name: str,
+        *,
+        mode: str = "mean",
+        include_last_offset: bool = False,
+        padding_idx: int | None = None,
+    ) -> None:
+        if mode not in ("sum", "mean", "max"):
+            raise InvalidArgumentError(f"mode: expected 'sum', 'mean' or 'max', got {mode!r}")
+        super().__init__(params, name, padding_idx)
+        self.mode, self.include_last_offset = mode, include_last_offset
+
+    @not_compiled
+    def forward(self, input: Any, offsets: Any = None, per_sample_weights: Any = None) -> Any:
+        """Return one row for each bag, `[bags, dim]`.
+
+        Args:
+            input: ids `[bags, size]`, or `[n]` with `offsets`.
+            offsets: where each bag begins.
+            per_sample_weights: a factor for each id; only with ``mode="sum"``.
+
+        Raises:
+            InvalidArgumentError: an id is outside the table, or the arguments do not fit each other. Other errors are
+                those of `Parameters.lookup`.
+        """
+        weight, factors = self.weight, per_sample_weights
+        given = weight.check_ids(input)
+        bounds = self._check_bounds(given, offsets)
+        if factors is not None:
+            if self.mode != "sum" or factors.shape != given.shape:
+                raise InvalidArgumentError(
+                    f"{weight.member}: per_sample_weights: expected mode='sum' and the ids' shape {list(given.shape)}, "
+                    f"got mode={self.mode!r} and {list(factors.shape)}"
+                )
+            factors = factors.reshape(-1).cpu()
+        ids, rows = weight.look_up(given, self.padding_idx)
+        is_linear = self.mode != "max" and not (factors is not None and factors.requires_grad)
+        pooled = (_Pool.apply if is_linear else _pool)(
+            rows, ids, bounds, self.mode, factors, ids.place_of(self.padding_idx)
+        )
+        return pooled.to(weight.device, weight.dtype)
+
+    def _check_bounds(self, given: NDArray[np.int64], offsets: Any) -> NDArray[np.int64]:
+        """Return where each bag begins among the flattened ids, and where the last one ends."""
+        if given.ndim == 2 and offsets is None:
+            return np.arange(len(given) + 1) * int(given.shape[1])
+        bounds = None if offsets is None else as_index_vector(offsets)
+        if given.ndim != 1 or bounds is None or bounds.ndim != 1:
+            raise InvalidArgumentError(
+                f"{self.weight.member}: expected ids [bags, size] without offsets, or ids [n] with offsets [bags], got "
+                f"ids {list(given.shape)} and offsets {None if bounds is None else list(bounds.shape)}"
+            )
+        got = bounds
+        if not self.include_last_offset:
+            bounds = np.append(bounds, len(given))
+        if not len(bounds) or bounds[0] != 0 or bounds[-1] != len(given) or (bounds[1:] < bounds[:-1]).any():
+            raise InvalidArgumentError(
+                f"{self.weight.member}: offsets: expected them to ascend from 0 to "
+                f"{'exactly' if self.include_last_offset else 'at most'} {len(given)}, the number of ids, got {got}"
+            )
+        return bounds
+
+    def extra_repr(self) -> str:
+        """Describe the table and the options."""
+        return f"{super().extra_repr()}, mode={self.mode!r}"
+
+
+class _Repeat(torch.autograd.Function):  # type: ignore[misc]
+    """Turns distinct rows into one for each id. Unlike PyTorch's, its backward pass knows the ids' order already."""
+
+    @staticmethod
+    def forward(ctx: Any, rows: Any, ids: SortedIds, shape: tuple[int, ...]) -> Any:
+        ctx.ids = ids
+        repeated = rows.new_empty((*shape, rows.shape[1]))  # not a view: the caller may change it in place
+        torch.index_select(rows, 0, torch.from_numpy(ids.places), out=repeated.view(len(ids.places), rows.shape[1]))
+        return repeated
+
+    @staticmethod
+    def backward(ctx: Any, grad: Any) -> tuple[Any, ...]:
+        ids = ctx.ids
+        return _sum_by_id(grad.reshape(len(ids.order), grad.shape[-1]), ids.order, ids, None), None, None
+
+
+class _Pool(torch.autograd.Function):  # type: ignore[misc]
+    """Sums or averages distinct rows into bags. Unlike PyTorch's, its backward pass does not sort again."""
+
+    @staticmethod
+    def forward(
+        ctx: Any, rows: Any, ids: SortedIds, bounds: NDArray[np.int64], mode: str, factors: Any, padding: int | None
+    ) -> Any:
+        ctx.given = ids, bounds, mode, padding
+        ctx.save_for_backward(factors)
+        return _pool(rows.detach(), ids, bounds, mode, factors, padding)
+
+    @staticmethod
+    def backward(ctx: Any, grad: Any) -> tuple[Any, ...]:
+        (ids, bounds, mode, padding), (factors,) = ctx.given, ctx.saved_tensors
+        sizes = np.diff(bounds)
+        bags = np.repeat(np.arange(len(sizes)), sizes)
+        if mode == "mean":
+            if padding is not None:
+                sizes = np.bincount(bags[ids.places != padding], minlength=len(sizes))
+            grad = grad / torch.from_numpy(np.maximum(sizes, 1)[:, None])
+        if factors is not None:
+            factors = factors[torch.from_numpy(ids.order)]
+        return _sum_by_id(grad, bags[ids.order], ids, factors), None, None, None, None, None
+
+
+def _pool(rows: Any, ids: SortedIds, bounds: NDArray[np.int64], mode: str, factors: Any, padding: int | None) -> Any:
+    places, offsets = torch.from_numpy(ids.places), torch.from_numpy(bounds[:-1])
+    return embedding_bag(places, rows, offsets, mode=mode, per_sample_weights=factors, padding_idx=padding)
+
+
+def _sum_by_id(grad: Any, sources: NDArray[np.int64], ids: SortedIds, factors: Any) -> Any:
+    """Return for each distinct id the sum of its rows of `grad`, which `sources` lists in the order of the ids."""
+    starts = torch.from_numpy(ids.starts)
+    return embedding_bag(torch.from_numpy(sources), grad.contiguous(), starts, mode="sum", per_sample_weights=factors)

@@ -1,0 +1,318 @@
+"""Replicas of an ordinary model train `Parameters` as PyTorch trains the model, with one lookup a step."""
+
+import copy
+import pickle
+
+import numpy as np
+import pytest
+
+import gradquorum as gq
+
+torch = pytest.importorskip("torch")
+gqt = pytest.importorskip("gradquorum.torch")
+nn, tensor = torch.nn, torch.tensor
+pytestmark = pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled")
+
+SGD = gq.optim.SGD(0.5)
+STEPS = 4
+
+
+class Model(nn.Module):
+    """Has one of everything that models do with their parameters."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.user = nn.Embedding(30, 4, padding_idx=0, sparse=True)  # is called twice
+        self.bags = nn.ModuleList(nn.EmbeddingBag(30, 4, mode=m, sparse=m != "max") for m in ("sum", "mean", "max"))
+        self.history = nn.EmbeddingBag(30, 4, padding_idx=0, sparse=True)
+        self.history.weight = self.user.weight
+        self.frozen = nn.Embedding.from_pretrained(torch.randn(30, 4))
+        self.unused = nn.Embedding(5, 4, sparse=True)
+        self.word, self.head = nn.Embedding(30, 4), nn.Linear(4, 30)
+        self.head.weight = self.word.weight
+        self.layer = nn.Linear(4, 4)
+        self.layer.bias.requires_grad_(False)
+        self.temperature = nn.Parameter(tensor(0.7))
+        self.double()
+
+    def forward(self, ids):
+        x = self.user(ids[:, 0]) * self.user(ids[:, 1]) + self.frozen(ids[:, 0]) + self.word(ids[:, 2])
+        x = x + self.history(ids) + sum(bag(ids) for bag in self.bags)
+        return nn.functional.cross_entropy(self.head(self.layer(x).tanh()) * self.temperature, ids[:, 3])
+
+    def tables(self, ids):
+        return [(self.frozen, ids[:, 0]), (self.user, ids), *((bag, ids) for bag in self.bags)]
+
+
+def batch(step):
+    return torch.randint(30, (12, 4), generator=torch.Generator().manual_seed(step))
+
+
+def trained_by_pytorch():
+    model = Model()
+    optimizer = torch.optim.Adagrad(model.parameters(), lr=0.1)
+    for step in range(STEPS):
+        optimizer.zero_grad()
+        model(batch(step)).backward()
+        optimizer.step()
+    return model
+
+
+def assert_same(model, other):
+    torch.testing.assert_close(model.state_dict(), other.state_dict(), rtol=1e-10, atol=1e-10)
+
+
+@pytest.fixture
+def lookups(monkeypatch):
+    """The ids of all lookups, by member."""
+    calls, lookup = [], gq.Parameters.lookup
+    monkeypatch.setattr(gq.Parameters, "lookup", lambda self, ids: calls.append(ids) or lookup(self, ids))
+    return calls
+
+
+def small(**options):
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Embedding(10, 2, **options), nn.Linear(2, 1))
+
+
+@pytest.mark.parametrize("target", ["local", "process"], indirect=True)
+def test_two_workers_train_as_pytorch_does_in_one_process(target, run_thread):
+    def work(sync, replica, index):
+        with sync.worker(index) as worker:
+            for step in worker:
+                replica.zero_grad()
+                ids = batch(step).chunk(2)[index]
+                if index:
+                    with gqt.fetch(replica, replica.tables(ids)):
+                        replica(ids).backward()
+                else:  # micro-batches, and a lookup for each call
+                    sum(replica(part) for part in ids.chunk(3)[:2]).div(3).backward()
+                    replica(ids.chunk(3)[2]).div(3).backward()
+                if step < STEPS:
+                    gqt.apply_grad(worker, replica)
+                else:
+                    return
+
+    model = Model()
+    group, params = gqt.make_parameters(model, gq.optim.Adagrad(0.1), target=target, num_workers=2)
+    with params, gq.SyncReplicas(group, 2, num_workers=2, update=params) as sync:
+        replica = gqt.make_replica(model, params)
+        other = copy.deepcopy(replica) if target == "local" else pickle.loads(pickle.dumps(replica))
+        workers = [run_thread(work, sync, one, index) for index, one in enumerate([replica, other])]
+        assert sync.run(STEPS, timeout=60) == STEPS
+        for worker in workers:
+            worker.result()
+        assert_same(model, Model())
+        gqt.load_parameters(model, params)
+    assert_same(model, trained_by_pytorch())
+
+
+def test_members_are_the_tables_and_what_is_trained():
+    group, _ = gqt.make_parameters(Model(), SGD)
+    sparse = [name for name, spec in group.members.items() if isinstance(spec, gq.SparseSpec)]
+    assert sparse == [f"{path}.weight" for path in ("user", "bags.0", "bags.1", "bags.2", "frozen", "unused")]
+    assert group.members.keys() - sparse == {"temperature", "word.weight", "head.bias", "layer.weight"}
+
+
+def test_fetch_is_the_only_lookup_and_has_each_id_once(lookups):
+    model, ids = Model(), batch(0)
+    replica = gqt.make_replica(model, gqt.make_parameters(model, SGD)[1])
+    lookups.clear()
+    with gqt.fetch(replica, [*replica.tables(ids), (replica.history, ids)]):
+        assert replica(ids).item() == pytest.approx(model(ids).item(), rel=1e-13)
+        (lookup,) = lookups
+        assert lookup["user.weight"].tolist() == ids.unique().tolist()
+        others = torch.arange(30)
+        assert torch.equal(replica.frozen(others), model.frozen(others))  # more than were fetched
+        assert len(lookups) == 2
+
+
+def test_replica_follows_the_parameters_whatever_became_of_the_step_before():
+    model, ids = small(), tensor([1, 2])
+    group, params = gqt.make_parameters(model, SGD)
+    replica, other = gqt.make_replica(model, params), gqt.make_replica(model, params)
+
+    def assert_follows():
+        other(ids).sum().backward()
+        gqt.apply_grad(group, other, local_step=None)
+        params.update(1)
+        gqt.load_parameters(model, params)
+        assert torch.equal(replica(ids), model(ids))
+
+    with pytest.raises(ZeroDivisionError), gqt.fetch(replica, {replica[0]: ids}):
+        replica(ids).sum().item() / 0
+    assert_follows()
+    with torch.inference_mode():
+        replica.eval()(ids)
+    with gqt.fetch(replica.train(), {replica[0]: ids}):
+        replica(ids).sum().backward()
+        gqt.apply_grad(group, replica, local_step=None)
+        assert_follows()
+    replica.requires_grad_(False)
+    assert_follows()
+
+
+def test_gradient_of_dense_layers_that_were_not_looked_up_is_refused():
+    model, ids = small(), tensor([1, 2])
+    group, params = gqt.make_parameters(model, SGD)
+    replica = gqt.make_replica(model, params)
+    for _ in range(2):
+        replica.forward(ids).sum().backward()
+        with pytest.raises(gq.InvalidArgumentError, match="in a block of fetch"):
+            gqt.apply_grad(group, replica)
+        with gqt.fetch(replica):
+            replica.forward(ids).sum().backward()
+        assert gqt.apply_grad(group, replica)
+    early = replica.forward(ids)
+    with pytest.raises(RuntimeError, match="modified"):
+        (early + replica(ids)).sum().backward()
+    model[0] = gqt.Embedding(params, "0.weight")
+    model(ids).sum().backward()
+    with pytest.raises(gq.InvalidArgumentError, match="use make_replica"):
+        gqt.apply_grad(group, model)
+    replica = gqt.make_replica(model, params)
+    replica(ids).sum().backward()
+    assert gqt.apply_grad(group, replica).num_accumulated == 3
+
+
+def test_gradient_that_was_refused_by_an_error_can_be_offered_again():
+    group, params = gqt.make_parameters(small(), SGD)
+    replica = gqt.make_replica(small(), params)
+    replica(tensor([1])).sum().backward()
+    with pytest.raises(gq.InvalidArgumentError, match="local_step"):
+        gqt.apply_grad(group, replica, local_step="first")
+    assert gqt.apply_grad(group, replica)
+
+
+def test_ordinary_model_offers_all_its_gradients():
+    model = small(sparse=True)
+    group = gq.AccumulatorGroup(gqt.module_specs(model))
+    model(tensor([1, 1])).sum().backward()
+    gqt.apply_grad(group, model)
+    merged = group.take(1)
+    assert (merged["0.weight"].indices.tolist(), merged["1.bias"].tolist()) == ([1], [2])
+
+
+def test_tables_on_meta_are_drawn_and_come_back_tied(tmp_path):
+    def make():
+        model = nn.Sequential(nn.Embedding(5000, 2, padding_idx=3, device="meta"), nn.Linear(2, 1))
+        model.tied = nn.EmbeddingBag(5000, 2, device="meta")
+        model.tied.weight = model[0].weight
+        return model
+
+    model = make()
+    _, params = gqt.make_parameters(model, SGD, checkpoint=tmp_path)
+    gqt.load_parameters(model, params)
+    assert model.tied.weight is model[0].weight
+    assert (model[0].weight.std().item(), model[0].weight[3].tolist()) == (pytest.approx(1, abs=0.05), [0, 0])
+    for init in gq.init.Uniform(2, 3), {"0.weight": gq.init.Uniform(2, 3)}:
+        assert gqt.make_parameters(make(), SGD, init=init)[1].export("0.weight")[4:].min() >= 2
+    params.assign("0.weight", [3], [[1.0, 1.0]])
+    params.close()
+    assert gqt.make_parameters(make(), SGD, checkpoint=tmp_path)[1].export("0.weight")[3].tolist() == [1, 1]
+
+
+def test_replica_holds_no_table_and_needs_no_values(server):
+    model, ids = nn.Sequential(nn.Embedding(100_000, 8), nn.Linear(8, 1)), tensor([99_999])
+    group, params = gqt.make_parameters(model, SGD, target=server)
+    with group, params:
+        data = pickle.dumps(gqt.make_replica(copy.deepcopy(model).to("meta"), params))
+        assert len(data) < 10_000
+        assert torch.equal(pickle.loads(data)(ids), model(ids))
+
+
+def test_buffers_are_each_replicas_own_and_can_be_taken_back():
+    model = small().append(nn.BatchNorm1d(1))
+    replica, alone = gqt.make_replica(model, gqt.make_parameters(model, SGD)[1]), copy.deepcopy(model)
+    for one in replica, alone:
+        one(tensor([1, 2, 3]))
+    assert model[2].num_batches_tracked == 0
+    assert model.load_state_dict(replica.state_dict(), strict=False) == (["0.weight"], [])
+    assert_same(model, alone)
+
+
+class Scaled(nn.Embedding):
+    def forward(self, ids):
+        return 2 * super().forward(ids)
+
+
+def test_embedding_that_cannot_be_replaced_is_refused_or_kept_whole():
+    hooked = nn.Embedding(4, 1)
+    hooked.register_forward_hook(lambda module, args, output: 2 * output)
+    for table in Scaled(4, 1), hooked:
+        model = nn.Sequential(table)
+        group, params = gqt.make_parameters(model, SGD, init={"0.weight": None})
+        with pytest.raises(gq.InvalidArgumentError, match=r"whole=\['0'\]"):
+            gqt.make_replica(model, params)
+        replica = gqt.make_replica(model, params, whole=["0"])
+        replica(tensor([2])).sum().backward()
+        gqt.apply_grad(group, replica)
+        params.update(1)
+        assert replica(torch.arange(4)).ravel().tolist() == [0, 0, -2, 0]
+
+
+@pytest.mark.parametrize("wrapper", ["compile", "checkpoint", "module", "layer"])
+@pytest.mark.filterwarnings("ignore::DeprecationWarning:torch", "ignore:The .grad attribute of a Tensor that is not")
+def test_wrapped_replica_trains_as_a_plain_one(wrapper):
+    from torch.utils.checkpoint import checkpoint
+
+    models = [small(), small()]
+    for model, wrap in zip(models, [None, wrapper], strict=True):
+        group, params = gqt.make_parameters(model, SGD)
+        replica = gqt.make_replica(model, params)
+        if wrap == "compile":
+            replica = torch.compile(replica, backend="eager")
+        elif wrap == "module":
+            replica = nn.Sequential(replica)
+        elif wrap == "layer":
+            replica[1] = nn.Sequential(replica[1])
+        for step in range(3):
+            ids = tensor([step, 7, 7])
+            replica.zero_grad()
+            (checkpoint(replica, ids, use_reentrant=False) if wrap == "checkpoint" else replica(ids)).sum().backward()
+            gqt.apply_grad(group, replica, local_step=step)
+            params.update(1, timeout=0)
+        gqt.load_parameters(model, params)
+    assert_same(*models)
+
+
+def enter(block):
+    with block:
+        pass
+
+
+BAD = {
+    "model: expected a torch.nn.Module": lambda p, r: gqt.make_parameters(small().state_dict(), SGD),
+    "0: .* got Embedding.10, 2, max_norm=1": lambda p, r: gqt.make_parameters(small(max_norm=1), SGD),
+    "scale_grad_by_freq=True": lambda p, r: gqt.make_replica(small(scale_grad_by_freq=True), p),
+    "1.weight: expected values": lambda p, r: gqt.make_parameters(small().to("meta"), SGD),
+    "has all its values": lambda p, r: gqt.make_parameters(small(), SGD, init=gq.init.Normal(0, 1)),
+    "init: expected gq.init": lambda p, r: gqt.make_parameters(small(), SGD, init=nn.init.zeros_),
+    "lazy module": lambda p, r: gqt.make_parameters(nn.LazyLinear(1), SGD),
+    "expected float32 or float64": lambda p, r: gqt.make_parameters(small().half(), SGD),
+    "got a replica, in which": lambda p, r: gqt.load_parameters(r, p),
+    "got a replica; copy": lambda p, r: gqt.make_replica(r, p),
+    "got '2.weight'": lambda p, r: gqt.make_replica(small().append(nn.Linear(1, 1)), p),
+    "got torch.float64": lambda p, r: gqt.load_parameters(small().double(), p),
+    "expected a buffer with values": lambda p, r: gqt.make_replica(nn.BatchNorm1d(1, device="meta"), p),
+    "whole: expected": lambda p, r: gqt.make_replica(small(), p, whole="0"),
+    "expected one from make_replica": lambda p, r: enter(gqt.fetch(small())),
+    "by row, got Embedding.10, 2": lambda p, r: enter(gqt.fetch(r, {small()[0]: [1]})),
+    "ids: expected a mapping": lambda p, r: enter(gqt.fetch(r, tensor([1]))),
+    "0.weight: expected ids from 0 to 9": lambda p, r: enter(gqt.fetch(r, {r[0]: np.array([10])})),
+}
+
+
+@pytest.mark.parametrize("message", BAD)
+def test_bad_input_is_refused(message):
+    _, params = gqt.make_parameters(small(), SGD)
+    with pytest.raises(gq.InvalidArgumentError, match=message):
+        BAD[message](params, gqt.make_replica(small(), params))
+
+
+def test_refused_parameters_leave_no_group():
+    with pytest.raises(gq.InvalidArgumentError, match="optimizer") as kept:
+        gqt.make_parameters(small(), "SGD", shared_name="refused")
+    with gq.AccumulatorGroup({"other": gq.DenseSpec("float32", (1,))}, "refused") as group:
+        assert list(group.members) == ["other"], kept
