@@ -45,6 +45,21 @@ def test_top_shows_a_save_that_failed_until_one_succeeds(ray_cluster, tmp_path, 
         acc.close(for_all=True)
 
 
+def test_top_shows_a_round_that_a_restarted_coordinator_cannot_restore(ray_cluster, tmp_path):
+    target = Target(lifetime="detached", durability="checkpoint", folder=tmp_path)
+    with gq.SparseConditionalAccumulator("float32", (5, 1), "damaged", target=target) as acc:
+        accept(acc, [0], [1.0])
+        coordinator = acc._target._client.coordinator
+        acc._target._client._try_to_reconnect = lambda: None  # as if this process had ended: no call ends the round
+    try:
+        (tmp_path / "damaged.safetensors").write_bytes(b"")
+        ray_cluster.kill(coordinator, no_restart=False)
+        wait_until(lambda: "could not be" in fetch_status().unavailable.get("damaged", ""), "the failure")
+        assert "damaged.safetensors" in fetch_status().unavailable["damaged"]
+    finally:
+        ray_cluster.kill(coordinator)
+
+
 def test_top_starts_no_cluster(monkeypatch, capsys):
     ray = pytest.importorskip("ray")
     monkeypatch.setattr(ray, "is_initialized", lambda: False)

@@ -38,6 +38,8 @@ _RESTART_SECONDS = 60.0
 """How long calls wait for a shard that is being restarted, and an ended coordinator for takers."""
 _END_SECONDS = 0.2
 """How long an ended coordinator stays alive to send its last replies."""
+_STATUS_SECONDS = 0.5
+"""How long a monitor waits for a round that is starting."""
 _MAX_WAITS = 4096
 """Calls that may wait at the same time, each in a thread that costs nothing while it waits."""
 
@@ -112,6 +114,9 @@ class Coordinator:
 
     async def status(self) -> RoundStatus | str | None:
         """Tell a monitor the status of the round, or why it is not running; None if it has been closed."""
+        if not self._is_over:
+            with contextlib.suppress(GradQuorumError, MemoryError, TimeoutError):  # the status says so
+                await asyncio.wait_for(self.recovery.ready(), _STATUS_SECONDS)  # a restarted one is restored on demand
         return None if self._is_over and not self.recovery.is_lost else self.recovery.status()
 
     async def open(self, token: bytes, keepalive: list[Any], number: int, spec: RoundSpec | None) -> Any:
