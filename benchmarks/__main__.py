@@ -18,6 +18,7 @@ from gradquorum.core.engine import available_engines
 QUESTIONS = (
     "step",
     "table_size",
+    "ray_step",
     "imports",
     "round",
     "flat",
@@ -30,7 +31,7 @@ QUESTIONS = (
     "shapes",
     "adapters",
 )
-"""In this order: frameworks are loaded by the last two only, and by the processes of the first."""
+"""In this order: frameworks are loaded by the last two only, and by the processes of `step` and `ray_step`."""
 
 
 def parse() -> argparse.Namespace:
@@ -54,12 +55,10 @@ def parse() -> argparse.Namespace:
         help="write the figures into README.md, docs/ and benchmarks/results/ (needs all rivals)",
     )
     arguments = parser.parse_args()
-    is_whole = not arguments.only or set(arguments.only) == set(docs.STEP_QUESTIONS)
+    is_whole = not arguments.only or set(arguments.only) in map(set, docs.RENEWED_ALONE.values())
     if arguments.write_docs and (lines := ["--only was given"] * (not is_whole) + docs.missing()):
-        parser.error(
-            f"--write-docs needs a run of everything, or --only {' '.join(docs.STEP_QUESTIONS)}: {'; '.join(lines)}. "
-            f"Try: {docs.COMMAND}"
-        )
+        parts = "".join(f", or --only {' '.join(questions)}" for questions in docs.RENEWED_ALONE.values())
+        parser.error(f"--write-docs needs a run of everything{parts}: {'; '.join(lines)}. Try: {docs.COMMAND}")
     return arguments
 
 

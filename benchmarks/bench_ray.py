@@ -57,17 +57,12 @@ class Worker:
         for _ in range(count):
             acc.apply_grad(ids, values, local_step=None)
 
-    def pipelined(self, acc: Any, ids: Any, values: Any, count: int) -> int:
-        """Return in how many calls that went."""
+    def pipelined(self, acc: Any, ids: Any, values: Any, count: int) -> None:
         from gradquorum.ray import Pipeline
 
-        sender, calls = acc._target._sender, []
-        send = type(sender).send
-        sender.send = lambda *arguments: (calls.append(None), send(sender, *arguments))[1]
         with Pipeline(acc, IN_FLIGHT) as pipeline:
             for _ in range(count):
                 pipeline.submit_apply(ids, values, local_step=None)
-        return len(calls)
 
 
 def run(options: Options) -> Report:
@@ -88,12 +83,12 @@ def _measure(ray: Any, options: Options, report: Report) -> None:
     rows = []
     for case in CASES:
         with ExitStack() as stack:
-            rates, in_call = _rates(ray, workers, case, options, stack, with_tensorflow=with_tensorflow)
+            rates = _rates(ray, workers, case, options, stack, with_tensorflow=with_tensorflow)
         medians = {name: statistics.median(found) for name, found in rates.items()}
         base = medians["one NumPy actor"]
         for name, found in rates.items():
             rows.append([case.name, name, cell(found), digits(medians[name] / base)])
-        report.data[case.name] = {"gradients_per_s": rates, "gradients_per_call": in_call, **_sizes(case)}
+        report.data[case.name] = {"gradients_per_s": rates}
         report.figures += figures_of(case.name, rates)
     report.text.append("Two workers at once, each an actor; those of TensorFlow are processes:\n")
     report.text.append(table(["gradient", "system", "gradients/s (quartiles)", "x plain"], rows))
@@ -115,8 +110,8 @@ def figures_of(case: str, rates: dict[str, list[float]]) -> list[Figure]:
 
 def _rates(
     ray: Any, workers: list[Any], case: Case, options: Options, stack: ExitStack, *, with_tensorflow: bool
-) -> tuple[dict[str, list[float]], float]:
-    """Return for each system its gradients per second, in each of its turns; and how many a pipeline puts in a call."""
+) -> dict[str, list[float]]:
+    """Return for each system its gradients per second, in each of its turns."""
     from gradquorum.ray import Target
 
     gradients = case.gradients()
@@ -129,14 +124,10 @@ def _rates(
         acc = gq.SparseConditionalAccumulator("float32", (None, case.dim), name, target=target, engine=engine)
         ours.append(stack.enter_context(acc))
 
-    calls: list[int] = []
-
     def ask(method: str, place: Any) -> Callable[[int], float]:
         def run(count: int) -> float:
             since = time.perf_counter()
-            done = ray.get([getattr(w, method).remote(place, *gradients[i], count) for i, w in enumerate(workers)])
-            if method == "pipelined":
-                calls.append(sum(done))
+            ray.get([getattr(w, method).remote(place, *gradients[i], count) for i, w in enumerate(workers)])
             return time.perf_counter() - since
 
         return run
@@ -160,16 +151,7 @@ def _rates(
                 rates[name].append(NUM_WORKERS * number / seconds)
             for acc in ours:
                 acc.discard()
-    return rates, NUM_WORKERS * count * LONGER / statistics.mean(calls)
-
-
-def _sizes(case: Case) -> dict[str, int]:
-    """Return the bytes of one gradient, and of the distinct rows of those of all workers."""
-    gradients = case.gradients()
-    ids, values = gradients[0]
-    num_bytes = ids.nbytes + values.nbytes
-    distinct = np.unique(np.concatenate([ids for ids, _ in gradients]))
-    return {"bytes": num_bytes, "distinct_bytes": num_bytes * len(distinct) // len(ids)}
+    return rates
 
 
 def _commits(ray: Any, workers: list[Any], report: Report) -> None:
@@ -178,13 +160,12 @@ def _commits(ray: Any, workers: list[Any], report: Report) -> None:
 
     with gq.SparseConditionalAccumulator("float32", (None, 1), "bench commits", target=Target(1)) as acc:
         nothing = np.empty(0, np.int64), np.empty((0, 1), np.float32)
-        found, calls = [], 0
+        found = []
         for _ in range(4):
             since = time.perf_counter()
-            calls += sum(ray.get([worker.pipelined.remote(acc, *nothing, PER_TURN["nothing"]) for worker in workers]))
+            ray.get([worker.pipelined.remote(acc, *nothing, PER_TURN["nothing"]) for worker in workers])
             found.append(NUM_WORKERS * PER_TURN["nothing"] / (time.perf_counter() - since))
             acc.discard()
-    in_call = 4 * NUM_WORKERS * PER_TURN["nothing"] / calls
-    report.data["nothing"] = {"commits_per_s": found[1:], "gradients_per_call": in_call}
+    report.data["nothing"] = {"commits_per_s": found[1:]}
     report.figures.append(Figure.of("gradients without rows, pipelined: gradients/s", found[1:]))
     report.text.append(f"Commits at the coordinator, of gradients without rows, pipelined: {cell(found[1:])} /s\n")

@@ -57,7 +57,12 @@ def run(options: Options) -> Report:
 
 
 def compare(*arguments: str) -> Blocks:
-    command = [sys.executable, "-m", "benchmarks.step", *arguments]
+    return output_of("benchmarks.step", *arguments)
+
+
+def output_of(module: str, *arguments: str) -> Any:
+    """Run a module in a process of its own, and return the JSON in its last line."""
+    command = [sys.executable, "-m", module, *arguments]
     done = subprocess.run(command, cwd=Path(__file__).parents[1], stdout=subprocess.PIPE, text=True, check=True)
     return json.loads(done.stdout.splitlines()[-1])
 

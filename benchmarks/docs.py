@@ -7,19 +7,21 @@ import json
 from pathlib import Path
 from typing import Any
 
-from benchmarks import plot, rivals
+from benchmarks import plot, rivals, scaling
 from benchmarks.bench_step import RATIOS
-from benchmarks.report import Figure, environment_line, figures_table
+from benchmarks.report import Figure, environment_line, figures_table, figures_tables
 
 ROOT = Path(__file__).parents[1]
 STEPS, ROUNDS = "benchmarks/results/steps.json", "benchmarks/results/rounds.json"
-STEP_QUESTIONS = ("step", "table_size")
-"""Their results are kept in `STEPS`, and can be renewed alone. Those of all others are in `ROUNDS`."""
+RAY_STEPS = scaling.RESULTS
+RENEWED_ALONE = {STEPS: ("step", "table_size"), RAY_STEPS: ("ray_step",)}
+"""The questions that can be run without the others, by the file of their results. All others are in `ROUNDS`."""
 BEGIN, END = "<!-- figures of make bench: begin -->", "<!-- figures of make bench: end -->"
 HEADLINE_ROWS = tuple(RATIOS)[:4]
 SECTIONS = {
     "Whole steps": ("step",),
     "The size of the table": ("table_size",),
+    "Whole steps on Ray": ("ray_step",),
     "Whole rounds": ("shapes",),
     "Whole rounds, if the rivals keep their freed memory": ("kept_memory",),
     "One process": ("imports", "round", "flat", "memory", "parallel", "density"),
@@ -59,7 +61,7 @@ def summary(result: dict[str, Any]) -> str:
     for heading, questions in SECTIONS.items():
         if figures := _figures(result, *questions):
             parts.append(
-                f"### {heading}\n\n{figures_table(figures, 'our speed against' if 'step' in questions else 'shape')}"
+                f"### {heading}\n\n{figures_tables(figures, 'our speed against' if 'step' in questions else 'shape')}"
             )
             if "shapes" in questions:
                 parts.append(_best_others(result))
@@ -68,23 +70,25 @@ def summary(result: dict[str, Any]) -> str:
 
 def stored() -> dict[str, Any]:
     """Return the runs that the pages show, by path."""
-    return {path: json.loads((ROOT / path).read_text()) for path in (STEPS, ROUNDS) if (ROOT / path).exists()}
+    return {path: json.loads((ROOT / path).read_text()) for path in (*RENEWED_ALONE, ROUNDS) if (ROOT / path).exists()}
 
 
 def pages(runs: dict[str, Any]) -> dict[str, str]:
     """Return, by path, the text of each page with the figures of the runs in it."""
-    steps, rounds = runs[STEPS], runs[ROUNDS]
+    steps, on_ray, rounds = runs[STEPS], runs[RAY_STEPS], runs[ROUNDS]
     env, headlines = steps["environment"], [f for f in _figures(steps, "step") if f.case in HEADLINE_ROWS]
     medians = [Figure(figure.what, figure.median, None, figure.case) for figure in headlines]
     machine = f"{env['cpu']}, {env['num_cpus']} cores; [versions, method and all figures](docs/benchmarks.md)."
     parts = [
         f"{_source(steps)}\n\n![A step by phase](steps.svg)\n\n{summary(steps)}",
         "![Loss against time](losses.svg)\n",
-        f"{_source(rounds)}\n\n![How many times longer others take](shapes.svg)\n\n{summary(rounds)}",
+        f"{_source(on_ray, env)}\n\n{summary(on_ray)}",
+        f"{_source(rounds, env)}\n\n![How many times longer others take](shapes.svg)\n\n{summary(rounds)}",
     ]
     figures = {
         "README.md": f"![A step by phase](docs/steps.svg)\n\n{figures_table(medians, 'our speed against')}\n{machine}",
         "docs/benchmarks.md": "\n".join(parts),
+        "docs/ray.md": scaling.describe(_data(on_ray, "ray_step"), on_ray["environment"]["num_cpus"]),
     }
     return {path: replace_between_marks((ROOT / path).read_text(), new, path) for path, new in figures.items()}
 
@@ -92,8 +96,9 @@ def pages(runs: dict[str, Any]) -> dict[str, str]:
 def write(result: dict[str, Any]) -> list[str]:
     """Store a run in place of the earlier one of its questions; write the pages and pictures. Return the paths."""
     runs = stored()
-    for path in (STEPS, ROUNDS):
-        if asked := [name for name in result["questions"] if (name in STEP_QUESTIONS) == (path == STEPS)]:
+    paths = {question: path for path, questions in RENEWED_ALONE.items() for question in questions}
+    for path in (*RENEWED_ALONE, ROUNDS):
+        if asked := [name for name in result["questions"] if paths.get(name, ROUNDS) == path]:
             runs[path] = result | {key: {name: result[key][name] for name in asked} for key in ("figures", "questions")}
     files = pages(runs) | {path: json.dumps(run, indent=1) + "\n" for path, run in runs.items()}
     for path, text in files.items():
@@ -109,9 +114,14 @@ def write(result: dict[str, Any]) -> list[str]:
     return [*files, *pictures]
 
 
-def _source(result: dict[str, Any]) -> str:
+def _source(result: dict[str, Any], first: dict[str, Any] | None = None) -> str:
+    """Return when and where a run was made, without repeating the environment of the page's `first` run."""
     env = result["environment"]
-    return f"{'Quick run' if result['quick'] else 'Run'} of {env['date'][:10]}: {environment_line(env)}."
+    where = environment_line(env)
+    is_same_machine = first and all(env[key] == first[key] for key in ("cpu", "num_cpus", "engines"))
+    if is_same_machine and env["versions"].items() <= first["versions"].items():
+        where = f"as above, load {env['load']:.1f}; commit {env['commit']}"
+    return f"{'Quick run' if result['quick'] else 'Run'} of {env['date'][:10]}: {where}."
 
 
 def _figures(result: dict[str, Any], *questions: str) -> list[Figure]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import importlib.metadata
+import itertools
 import os
 import platform
 import statistics
@@ -35,16 +36,18 @@ class Figure:
         median: of its samples, or the only value.
         quartiles: None with fewer than three samples.
         case: its row, in a table with a column for each `what`; empty in a plain list.
+        corner: the heading of the cases, if a question has several tables.
     """
 
     what: str
     median: float
     quartiles: Sequence[float] | None = None
     case: str = ""
+    corner: str = ""
 
     @classmethod
-    def of(cls, what: str, samples: Sequence[float], case: str = "") -> Figure:
-        return cls(what, statistics.median(samples), quartiles(samples) if len(samples) > 2 else None, case)
+    def of(cls, what: str, samples: Sequence[float], case: str = "", corner: str = "") -> Figure:
+        return cls(what, statistics.median(samples), quartiles(samples) if len(samples) > 2 else None, case, corner)
 
     def cell(self) -> str:
         spread = f" ({'-'.join(map(digits, self.quartiles))})" if self.quartiles else ""
@@ -85,6 +88,16 @@ def figures_table(figures: Sequence[Figure], corner: str = "shape") -> str:
     return table([corner, *columns], [[case, *(cells.get((case, what), "") for what in columns)] for case in cases])
 
 
+def figures_tables(figures: Sequence[Figure], corner: str = "shape") -> str:
+    """Return a table for each corner. Figures without one have `corner`."""
+    groups = itertools.groupby(figures, lambda figure: figure.corner or corner)
+    return "\n".join(figures_table(list(group), name) for name, group in groups)
+
+
+def num_cores() -> int:
+    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+
+
 def environment(engines: Sequence[str]) -> dict[str, Any]:
     """Return where and with what the figures were taken."""
     versions = {"python": platform.python_version()}
@@ -97,7 +110,7 @@ def environment(engines: Sequence[str]) -> dict[str, Any]:
         "date": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
         "commit": _commit(),
         "cpu": _cpu(),
-        "num_cpus": len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count(),
+        "num_cpus": num_cores(),
         "load": os.getloadavg()[0] if hasattr(os, "getloadavg") else None,
         "system": platform.platform(),
         "engines": list(engines),

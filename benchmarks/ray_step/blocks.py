@@ -1,4 +1,4 @@
-"""The names of the systems, and the medians of their blocks. Imports neither Ray nor PyTorch."""
+"""The names of systems and comparisons, and the medians of blocks. Imports neither Ray nor PyTorch."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from benchmarks.measure import cell, digits
 from benchmarks.report import table
 
 BARE = "bare actor"
+LARGE, SMALL = "batches of 8,192", "batches of 256"
 
 Block = dict[str, Any]
 """Means for a step: `step`, a worker's `phases` and the `cpu` of one process of each role, in seconds; `gradients`

@@ -115,7 +115,9 @@ def test_pages_expect_the_figures_of_the_latest_run():
         QUESTIONS
     )
     pages = docs.pages(runs)
-    assert pages == {path: (docs.ROOT / path).read_text() for path in ("README.md", "docs/benchmarks.md")}
+    assert pages == {
+        path: (docs.ROOT / path).read_text() for path in ("README.md", "docs/benchmarks.md", "docs/ray.md")
+    }
 
 
 @pytest.mark.slow

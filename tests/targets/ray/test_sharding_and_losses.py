@@ -1,4 +1,4 @@
-"""What of the Ray target needs no Ray: splitting, joining, losses, and the model of its cost."""
+"""What of the Ray target needs no Ray: splitting, joining and losses."""
 
 import asyncio
 import sys
@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from benchmarks.simulate_ray import Costs, Load, bounds, check, fit, on_one_machine, simulate
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.partition import parts_of
 from gradquorum.core.rounds.dedup import NO_MARKS
@@ -249,37 +248,6 @@ def test_round_whose_shards_do_not_come_back_is_an_error_and_no_wait_without_end
         patch.setattr(Recovery, "_begin_first", lambda self: asyncio.sleep(0, no_shards(self)))
         with pytest.raises(gq.UnavailableError, match="does not come back"):
             asyncio.run(wait())
-
-
-@pytest.mark.parametrize("shards", [1, 4])
-@pytest.mark.parametrize("workers", [1, 8, 500])
-@pytest.mark.parametrize("num_bytes", [1 << 10, 1 << 20])
-def test_simulation_keeps_the_bounds_and_comes_near_the_least_when_that_is_not_the_workers(shards, workers, num_bytes):
-    load, costs = Load(workers, shards, num_bytes, 0.01), Costs()
-    limits = bounds(load, costs)
-    got = simulate(load, costs)
-    assert got <= 1.01 * min(limits.values())
-    if min(limits, key=lambda what: limits[what]) != "workers" and workers == 500:
-        assert got >= 0.9 * min(limits.values())
-
-
-def test_costs_are_found_again_in_rates_that_follow_from_them():
-    costs, cores = Costs(70e-6, 70e-6, 90e-6, 800e-6, copy=1.5e9, merge=1.5e9), 2.0
-    measured = {}
-    for name, num_bytes, in_call in (("32 kB", 34_816, 20.0), ("1 MB", 1_081_344, 6.0)):
-        rates = {}
-        for key, shards, each in (("waiting", 1, 1.0), ("pipelined", 1, in_call), ("two shards", 2, in_call)):
-            rates[f"gradquorum, {key}"] = [
-                on_one_machine(Load(2, shards, num_bytes, 0.0, 2 * num_bytes), costs, cores, each)
-            ]
-        sizes = {"bytes": num_bytes, "distinct_bytes": 2 * num_bytes}
-        measured[name] = {"gradients_per_s": rates, "gradients_per_call": in_call, **sizes}
-    commits = on_one_machine(Load(2, 1, 0, 0.0), costs, cores, 30.0)
-    measured["nothing"] = {"commits_per_s": [commits], "gradients_per_call": 30.0}
-    for name, value in vars(fit(measured, cores)).items():
-        if name not in ("link", "latency"):  # those of one machine are none
-            assert value == pytest.approx(getattr(costs, name))
-    assert [row[-1] for row in check(measured, cores)] == ["1.00"] * 3
 
 
 def test_pipeline_goes_on_when_a_callback_exits_its_thread():
