@@ -55,6 +55,7 @@ def train(rank, model, sync):
 
 
 if __name__ == "__main__":
+    torch.manual_seed(0)
     model = DLRM()
     with gq.Server() as server:
         group, params = gq.torch.make_parameters(model, gq.optim.Adagrad(0.05), target=server, num_workers=2)

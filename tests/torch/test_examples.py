@@ -1,6 +1,7 @@
 """The examples and the page run, and do what they say; the adapters load when they are named, and only then."""
 
 import doctest
+import functools
 import os
 import re
 import subprocess
@@ -140,8 +141,10 @@ def test_torch_dlrm():
 
 
 @pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled")
-def test_torch_dlrm_is_a_program_for_one_process_with_fifteen_lines_changed(capsys):
-    pytest.importorskip("torch")
+def test_torch_dlrm_is_a_program_for_one_process_with_fifteen_lines_changed(capsys, request):
+    torch = pytest.importorskip("torch")
+    request.addfinalizer(functools.partial(torch.set_num_threads, torch.get_num_threads()))
+    torch.set_num_threads(1)  # beside other tests, more threads wait for each other
     ported = (ROOT / "examples" / "torch_dlrm.py").read_text(encoding="utf-8")
     page = (ROOT / "docs" / "pytorch-and-jax.md").read_text(encoding="utf-8")
     original, num_changed = ported, 0

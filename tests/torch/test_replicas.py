@@ -76,7 +76,6 @@ def small(**options):
     return nn.Sequential(nn.Embedding(10, 2, **options), nn.Linear(2, 1))
 
 
-@pytest.mark.parametrize("target", ["local", "process"], indirect=True)
 def test_two_workers_train_as_pytorch_does_in_one_process(target, run_thread):
     def work(sync, replica, index):
         with sync.worker(index) as worker:
