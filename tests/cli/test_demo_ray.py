@@ -1,34 +1,55 @@
 """`gradquorum demo --ray`: the word vectors, trained by tasks."""
 
+import contextlib
 import sys
 
 import numpy as np
 import pytest
 
-from gradquorum.cli import main
+from gradquorum.cli import launch, main
+from gradquorum.cli.demo import command
 from gradquorum.cli.demo.corpus import Corpus
 from gradquorum.cli.demo.training import Examples, Settings, Training
+from gradquorum.core.errors import parameters_lost
 from tests.support import TEXT
 
 pytestmark = [
     pytest.mark.ray,
     pytest.mark.slow,
-    pytest.mark.skipif(sys.platform != "linux", reason="the tables are in shared memory"),
+    pytest.mark.skipif(sys.platform != "linux", reason="the counts of stale gradients are in shared memory"),
 ]
 
 SETTINGS = Settings(workers=3, required=3, dim=8, batch_size=128)
 
 
-def test_training_by_tasks_gives_the_bits_that_training_by_threads_gives(ray_cluster):
+def test_training_by_tasks_gives_the_bits_that_training_by_threads_gives(ray_cluster, tmp_path):
     examples = Examples.from_corpus(Corpus.from_text(TEXT), seed=0)
     trained = []
+
+    def save_report(progress):
+        if progress.pairs >= 10 * 128:  # as the command does, at the last step
+            training.group.save_report(tmp_path / f"{where}.html")
+
     for where in (None, "ray"):
-        training = Training(examples, SETTINGS, where)
-        progress = training.run(num_pairs=10 * 128)
-        assert (progress.pairs, progress.stale) == (128 * progress.accepted, 0)
-        trained.append(training._params.lookup({"input": None, "output": None}))
+        with Training(examples, SETTINGS, where) as training:
+            progress = training.run(num_pairs=10 * 128, on_step=save_report)
+            assert (progress.pairs, progress.stale) == (128 * progress.accepted, 0)
+            trained.append(training._params.lookup({"input": None, "output": None}))
     np.testing.assert_array_equal(trained[0]["input"], trained[1]["input"])
     np.testing.assert_array_equal(trained[0]["output"], trained[1]["output"])
+    assert "<svg" in (tmp_path / "ray.html").read_text()
+
+
+def test_demo_on_ray_says_in_one_line_that_it_has_lost_a_shard(monkeypatch, capsys):
+    def lose(*arguments):
+        raise parameters_lost()
+
+    monkeypatch.setattr(launch, "local_cluster", contextlib.nullcontext)
+    monkeypatch.setattr(command, "_train", lose)
+    assert main(["demo", "--ray"]) == 1
+    [line] = capsys.readouterr().err.splitlines()
+    assert "a shard has died" in line
+    assert "perhaps it is out of memory" in line
 
 
 @pytest.mark.parametrize("others", [["--processes", "2"], ["--study"]])

@@ -255,7 +255,7 @@ def test_training_when_all_are_required_gives_the_same_bits_for_every_order_of_a
     tables = []
     for order in ([0, 1, 2], [2, 1, 0]):
         training = Training(examples, settings(required=3))
-        training._group = training._own_group = InTurn(training._group, order)
+        training._group = InTurn(training._group, order)
         training.run(num_pairs=20 * 128)
         tables.append(training.vectors.input)
     np.testing.assert_array_equal(*tables)

@@ -57,18 +57,15 @@ def count_workers(workers: int | None, processes: int | None, on_ray: bool) -> i
 @contextlib.contextmanager
 def open_place(processes: int | None, on_ray: bool) -> Iterator[Place]:
     """Start the server or the Ray cluster that the options ask for, if any."""
-    if on_ray:
-        with local_cluster():
-            yield "ray"
-    elif processes is not None:
-        with gq.Server() as server:
-            try:
-                yield server
-            except gq.UnavailableError as error:  # a server that has no thread for a worker hangs up on it
-                line = explain_shortage(error) or f"{error}; perhaps it is out of memory: {CURE}"
-                raise click.ClickException(line) from None
-    else:
+    if not on_ray and processes is None:
         yield None
+        return
+    with local_cluster() if on_ray else gq.Server() as server:
+        try:
+            yield "ray" if on_ray else server
+        except gq.UnavailableError as error:  # a server has no thread for a worker, or Ray has killed an actor
+            line = explain_shortage(error) or f"{error}; perhaps it is out of memory: {CURE}"
+            raise click.ClickException(line) from None
 
 
 def describe_workers(number: int, place: Place) -> str:

@@ -233,9 +233,8 @@ def _train(
     quorum = f"quorum {settings.required}; epochs {epochs}"
     title = f"{describe_workers(settings.workers, place)}{_sleeping(settings)}; {quorum}; {settings.engine} engine"
     report.line(title)
-    training = Training(examples, settings, place)
     num_pairs = epochs * len(examples.pairs)
-    with report.training(training, num_pairs) as show:
+    with Training(examples, settings, place) as training, report.training(training, num_pairs) as show:
 
         def on_step(progress: Progress) -> None:
             if page is not None and progress.pairs >= num_pairs:  # the last step: then the group is closed
@@ -244,9 +243,10 @@ def _train(
             show(progress)
 
         training.run(num_pairs=num_pairs, on_step=on_step)
+        vectors = training.vectors
     if page is not None:
         report.line(f"report written to {click.format_filename(page)}")
-    words, vectors = examples.corpus.words, training.vectors
+    words = examples.corpus.words
     nearest = {
         probe: [words[i] for i in vectors.nearest(words.index(probe), NUM_NEIGHBOURS)] for probe in _probes(words)
     }
@@ -259,9 +259,9 @@ def _compare_quorums(examples: Examples, settings: Settings, place: Place, secon
     fewer = min(settings.required, settings.workers - 1)
     rows: list[tuple[str, Progress, float]] = []
     for required in (settings.workers, fewer):
-        training = Training(examples, replace(settings, required=required), place)
-        progress = training.run(seconds=seconds)
-        rows.append((f"{required} of {settings.workers}", progress, training.held_out_loss()))
+        with Training(examples, replace(settings, required=required), place) as training:
+            progress = training.run(seconds=seconds)
+            rows.append((f"{required} of {settings.workers}", progress, training.held_out_loss()))
     title = f"after {seconds} s from the start, {describe_workers(settings.workers, place)}{_sleeping(settings)}:"
     report.comparison(title, rows)
 

@@ -6,11 +6,10 @@ This is the part of the demo to read first: `Worker` is all that a worker does, 
 from __future__ import annotations
 
 import contextlib
-import functools
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Any, Literal
+from typing import Any, Literal, Self
 
 import numpy as np
 import numpy.typing as npt
@@ -166,7 +165,7 @@ class Training:
 
     Without a server the workers are threads. With one they are processes: the group is the server's, and the tables
     are in shared memory. The chief is in the server's process. With "ray" in its place the workers are tasks of a Ray
-    cluster on this machine, where their group lives, too; the chief passes each of its rounds on to the tables.
+    cluster on this machine, whose actors hold the group and the tables. The end of a `with` block frees the tables.
 
     Both tables are members of one group, so a gradient counts for both or for neither.
 
@@ -180,7 +179,7 @@ class Training:
     an older step, and is dropped as stale.
 
     With `order="worker"` a round's rows are added in the order of the workers, not of arrival. When all
-    workers are required, a seed therefore gives the same vectors to the last bit, by threads and by processes.
+    workers are required, a seed therefore gives the same vectors to the last bit, wherever the workers run.
     """
 
     def __init__(self, examples: Examples, settings: Settings, place: Place = None) -> None:
@@ -190,11 +189,16 @@ class Training:
         )
         self._place = place
         self._stale = (np.zeros if place is None else gq.shared_table)((settings.workers,), np.int64)
-        group_at = functools.partial(make_group, len(examples.corpus.words), settings.dim, engine=settings.engine)
-        self._group = group_at(target=place or "local")
-        self._server = gq.Server() if place == "ray" else None  # Parameters need a round of this machine
-        self._own_group = self._group if self._server is None else group_at(target=self._server)
-        self._params = make_parameters(self._own_group, settings.dim, settings.learning_rate, settings.seed)
+        self._group = make_group(
+            len(examples.corpus.words), settings.dim, engine=settings.engine, target=place or "local"
+        )
+        self._params = make_parameters(self._group, settings.dim, settings.learning_rate, settings.seed)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self._params.close()
 
     @property
     def group(self) -> gq.AccumulatorGroup:
@@ -229,26 +233,16 @@ class Training:
             Worker(index, self._settings, self._examples, self._params, self._group, self._stale)
             for index in range(self._settings.workers)
         ]
-        with self._server or contextlib.nullcontext(), launch_workers(workers, self._place, self._group, seconds):
+        with launch_workers(workers, self._place, self._group, seconds):
             start = time.perf_counter()
             with contextlib.suppress(gq.ClosedError, gq.CancelledError):  # the time is over, or a worker has failed
                 while num_pairs is None or progress.pairs < num_pairs:
-                    self._account(self._step(), progress)
+                    self._account(self._params.update(self._settings.required).num_gradients, progress)
                     progress.seconds = time.perf_counter() - start
                     if on_step:
                         on_step(progress)
         progress.seconds = time.perf_counter() - start
         return progress
-
-    def _step(self) -> int:
-        """Wait for a quorum, update the tables and publish the next step; return the number of gradients used."""
-        if self._own_group is self._group:
-            return self._params.update(self._settings.required).num_gradients
-        gradients = self._group.take(self._settings.required)
-        self._own_group.apply(gradients, local_step=None, worker=0)
-        self._params.update(1)
-        self._group.publish()
-        return gradients.num_gradients
 
     def _account(self, num_gradients: int, progress: Progress) -> None:
         progress.steps += 1
