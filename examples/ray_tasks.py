@@ -1,64 +1,61 @@
-"""Plain Ray tasks as workers, and a chief that updates a table. Needs: pip install ray."""
+"""Plain Ray tasks train a table that lives on two shards, and survive the death of one. Needs: pip install ray."""
+
+import tempfile
 
 import numpy as np
 import ray
 
 import gradquorum as gq
-from gradquorum.ray import Target, watch
+from gradquorum.ray import Target
 
-NUM_WORKERS, NUM_STEPS = 3, 5
+NUM_ROWS, DIM, BATCH_SIZE = 1000, 16, 256
+NUM_WORKERS, NUM_STEPS = 3, 20
 
 
 @ray.remote
-def work(acc, name, table_of):
-    """Offer gradients of a loss that pulls the rows of this worker's ids towards 1."""
-    rng = np.random.default_rng(name)
-    with acc.worker(name) as worker:
-        while (step := worker.begin()) < NUM_STEPS:
-            table = ray.get(table_of.get.remote())
-            ids = rng.integers(0, len(table), 8)
-            try:
-                worker.apply_grad(ids, table[ids] - 1.0)
-                acc.wait_published(step + 1)
-            except gq.UnavailableError as error:
-                print(f"worker {name}: the round was lost, with {error.resend}; on to the next")
-            except gq.ClosedError:
-                return
+def work(sync, params, index):
+    """Offer gradients of a loss that pulls rows towards 1. Only the rows of a batch travel."""
+    rng = np.random.default_rng(index)
+    with sync.worker(index) as worker:
+        for _ in worker:  # waits for the next step; ends when the training is closed
+            ids = rng.integers(0, NUM_ROWS, BATCH_SIZE)
+            rows = params.lookup({"emb": ids})["emb"]
+            worker.apply({"emb": (ids, rows - 1.0)})
 
 
-@ray.remote(num_cpus=0)
-class Parameters:
-    def __init__(self):
-        self.table = np.zeros((20, 1), np.float32)
-
-    def get(self):
-        return self.table
-
-    def update(self, indices, values):
-        table = self.table.copy()  # those who still read the old one keep it
-        table[indices] -= 0.5 * values
-        self.table = table
+def train(sync, params):
+    """Run to the last step. When a shard dies, all go back to the checkpoint, and the workers follow by themselves."""
+    while params.step < NUM_STEPS:
+        try:
+            sync.run(NUM_STEPS - params.step)
+        except gq.UnavailableError as error:
+            if error.step is None:  # not a rollback: too few workers are left, for example
+                raise
+            print(f"a shard has died: back to step {error.step}")
 
 
 def main():
     ray.init(num_cpus=NUM_WORKERS, include_dashboard=False, ignore_reinit_error=True)
-    acc = gq.SparseConditionalAccumulator(
-        "float32",
-        (20, 1),
-        "example",
+    group = gq.AccumulatorGroup(
+        {"emb": gq.SparseSpec("float32", (NUM_ROWS, DIM), "MEAN_BY_COUNT")},
         target=Target(num_shards=2),
         expected_workers=NUM_WORKERS,
         max_per_worker=1,
     )
-    parameters = Parameters.remote()
-    calls = {name: work.remote(acc, name, parameters) for name in range(NUM_WORKERS)}
-    watch(acc, calls)  # if a worker fails, the take ends with its error
-    for gradient in acc.rounds(NUM_WORKERS - 1, num_rounds=NUM_STEPS):  # one worker may be late
-        ray.get(parameters.update.remote(gradient.indices, gradient.values))
-        print(f"step {gradient.step}: {gradient.num_gradients} gradients of workers {gradient.workers}")
-    ray.get(list(calls.values()))
-    print(f"mean of the table: {ray.get(parameters.get.remote()).mean():.2f}")
-    acc.close(for_all=True)
+    with (
+        tempfile.TemporaryDirectory() as folder,  # on a real cluster: a lasting folder that all nodes reach
+        gq.Parameters(group, gq.optim.Adagrad(0.5), checkpoint=folder, checkpoint_every=10) as params,
+    ):
+        sync = gq.SyncReplicas(group, NUM_WORKERS - 1, num_workers=NUM_WORKERS, update=params)  # one may be late
+        calls = [work.remote(sync, params, index) for index in range(NUM_WORKERS)]
+        try:
+            group.wait_for_workers(NUM_WORKERS, timeout=300)  # so short a training could end before the last one starts
+            train(sync, params)
+        finally:
+            sync.close()
+            ray.get(calls)  # raises the error of a worker that has failed
+        sample = params.lookup({"emb": np.arange(100)})
+    print(f"step {sample.step}: distance from 1 is {np.abs(sample['emb'] - 1.0).mean():.3f}")
 
 
 if __name__ == "__main__":

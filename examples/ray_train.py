@@ -1,7 +1,7 @@
-"""Workers started by Ray Train. Needs: pip install 'ray[train]'."""
+"""Workers started by Ray Train learn a table that lives on two shards. Needs: pip install 'ray[train]'."""
 
 import tempfile
-import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import ray
@@ -11,67 +11,51 @@ from ray.train.v2.api.data_parallel_trainer import DataParallelTrainer
 import gradquorum as gq
 from gradquorum.ray import Target
 
-NUM_WORKERS, NUM_STEPS = 2, 5
+NUM_ROWS, DIM, BATCH_SIZE = 1000, 16, 256
+NUM_WORKERS, NUM_STEPS = 2, 20
 
 
 def work(config):
-    """Run in each of Ray Train's workers: offer gradients of a loss that pulls the rows of its ids towards 1."""
+    """Run in each of Ray Train's workers: offer gradients of a loss that pulls rows towards 1."""
+    sync, params = config["sync"], config["params"]
     rank = ray.train.get_context().get_world_rank()
     rng = np.random.default_rng(rank)
-    acc, parameters = config["acc"], config["parameters"]
-    with acc.worker(rank) as worker:
-        while (step := worker.begin()) < NUM_STEPS:
-            table = ray.get(parameters.get.remote())
-            ids = rng.integers(0, len(table), 8)
-            worker.apply_grad(ids, table[ids] - 1.0)
-            acc.wait_published(step + 1)
-    ray.train.report({"last_step": step})
+    with sync.worker(rank) as worker:
+        for _ in worker:  # waits for the next step; ends when the training is closed
+            ids = rng.integers(0, NUM_ROWS, BATCH_SIZE)
+            rows = params.lookup({"emb": ids})["emb"]  # only the rows of the batch travel
+            worker.apply({"emb": (ids, rows - 1.0)})
+    ray.train.report({"last_step": params.step})
 
 
-@ray.remote(num_cpus=0)
-class Parameters:
-    def __init__(self):
-        self.table = np.zeros((20, 1), np.float32)
-
-    def get(self):
-        return self.table
-
-    def update(self, indices, values):
-        table = self.table.copy()  # those who still read the old one keep it
-        table[indices] -= 0.5 * values
-        self.table = table
-
-
-def be_chief(acc, parameters):
-    for gradient in acc.rounds(NUM_WORKERS, num_rounds=NUM_STEPS):
-        ray.get(parameters.update.remote(gradient.indices, gradient.values))
-        print(f"step {gradient.step}: {gradient.num_gradients} gradients of workers {gradient.workers}")
+def be_chief(sync):
+    """Make the steps, and then close the training, which ends the workers."""
+    with sync:
+        sync.run(NUM_STEPS)
 
 
 def main():
     ray.init(num_cpus=NUM_WORKERS, include_dashboard=False, ignore_reinit_error=True)
-    acc = gq.SparseConditionalAccumulator(
-        "float32",
-        (20, 1),
-        "train",
+    group = gq.AccumulatorGroup(
+        {"emb": gq.SparseSpec("float32", (NUM_ROWS, DIM), "MEAN_BY_COUNT")},
         target=Target(num_shards=2),
         expected_workers=NUM_WORKERS,
         max_per_worker=1,
     )
-    parameters = Parameters.remote()
-    chief = threading.Thread(target=be_chief, args=(acc, parameters))
-    chief.start()
-    with tempfile.TemporaryDirectory() as folder:
-        DataParallelTrainer(
+    with gq.Parameters(group, gq.optim.Adagrad(0.5)) as params, tempfile.TemporaryDirectory() as folder:
+        sync = gq.SyncReplicas(group, NUM_WORKERS, num_workers=NUM_WORKERS, update=params)
+        trainer = DataParallelTrainer(
             work,
-            train_loop_config={"acc": acc, "parameters": parameters},
+            train_loop_config={"sync": sync, "params": params},
             scaling_config=ray.train.ScalingConfig(num_workers=NUM_WORKERS),
             run_config=ray.train.RunConfig(storage_path=folder),
-        ).fit()
-    chief.join()
-    distance = np.abs(ray.get(parameters.get.remote()) - 1.0).mean()
-    print(f"distance from what the loss asks for: {distance:.2f}")
-    acc.close(for_all=True)
+        )
+        with ThreadPoolExecutor(1) as pool, sync:  # if `fit` fails, closing the training ends the chief
+            chief = pool.submit(be_chief, sync)  # in a thread, because `fit` blocks
+            trainer.fit()
+            chief.result()
+        sample = params.lookup({"emb": np.arange(100)})
+    print(f"step {sample.step}: distance from 1 is {np.abs(sample['emb'] - 1.0).mean():.3f}")
 
 
 if __name__ == "__main__":

@@ -7,7 +7,13 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow]
+import gradquorum as gq
+
+pytestmark = [
+    pytest.mark.ray,
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning", "ignore::ResourceWarning"),
+]
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 
@@ -23,18 +29,31 @@ def run_example(name):
         signal.signal(signal.SIGINT, handler)  # Ray Train leaves its own, and later tests would not see Ctrl-C
 
 
-LAST_LINES = {
-    "ray_tasks": r"mean of the table: 0\.[3-9]\d",
-    "ray_train": r"distance from what the loss asks for: 0\.[0-7]\d",
-}
+def assert_trained(lines):
+    assert re.fullmatch(r"step 20: distance from 1 is 0\.0[0-4]\d", lines[-1]), lines  # it begins at 1
 
 
-@pytest.mark.parametrize("name", LAST_LINES)
-@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning", "ignore::ResourceWarning")
-def test_example_trains(ray_cluster, capsys, name):
-    if name == "ray_train":
-        pytest.importorskip("pyarrow")
-    run_example(name)
+def test_tasks_train_on_from_the_checkpoint_when_a_shard_dies(ray_cluster, capsys, monkeypatch):
+    run = gq.SyncReplicas.run
+
+    def run_and_lose_a_shard(sync, rounds):
+        monkeypatch.undo()
+        run(sync, 12, timeout=120)
+        shard = sync.group._target.client.shards[0]
+        until_death = shard.keepalive.remote()
+        ray_cluster.kill(shard, no_restart=False)
+        with pytest.raises(ray_cluster.exceptions.RayActorError):
+            ray_cluster.get(until_death, timeout=120)
+        return run(sync, rounds - 12, timeout=120)
+
+    monkeypatch.setattr(gq.SyncReplicas, "run", run_and_lose_a_shard)
+    run_example("ray_tasks")
     lines = capsys.readouterr().out.splitlines()
-    assert [line.split(":")[0] for line in lines if line.startswith("step ")] == [f"step {i}" for i in range(5)], lines
-    assert re.fullmatch(LAST_LINES[name], lines[-1]), lines
+    assert "a shard has died: back to step 10" in lines
+    assert_trained(lines)
+
+
+def test_workers_of_ray_train_train(ray_cluster, capsys):
+    pytest.importorskip("pyarrow")
+    run_example("ray_train")
+    assert_trained(capsys.readouterr().out.splitlines())
