@@ -7,6 +7,7 @@ import pytest
 import gradquorum as gq
 from gradquorum.api.report import timeline
 from gradquorum.core.rounds import activity
+from gradquorum.core.rounds import round as round_module
 from gradquorum.core.rounds.waiters import Ticket
 from tests.support import apply, round_of
 
@@ -14,7 +15,8 @@ from tests.support import apply, round_of
 @pytest.fixture
 def clock(monkeypatch):
     clock = types.SimpleNamespace(now=100.0)
-    monkeypatch.setattr(activity, "monotonic", lambda: clock.now)
+    for module in (activity, round_module):
+        monkeypatch.setattr(module, "monotonic", lambda: clock.now)
     return clock
 
 
@@ -105,6 +107,31 @@ def test_phases_of_a_step_include_the_takes_that_timed_out_before(acc, clock):
     acc.publish()
     stats = acc.stats()
     assert (stats.num_takes, stats.wait_seconds, stats.merge_seconds, stats.update_seconds) == (1, 3, 4, 8)
+
+
+def test_update_that_ends_after_its_publication_counts_until_then(acc, clock):
+    send(acc, None)
+    acc.take_grad(1)
+    acc.publish()
+    clock.now += 4
+    round_of(acc).activity.updated(2)
+    clock.now += 1
+    send(acc, "a", 2)
+    assert (acc.stats().update_seconds, acc.stats().slowest.median_delay) == (4, 1)
+
+
+def test_totals_include_the_takes_that_are_no_longer_recent(acc, clock):
+    for _ in range(600):
+        ticket = enqueue(acc, clock, 1)
+        clock.now += 1
+        send(acc, "a")
+        clock.now += 2
+        round_of(acc).deliver(ticket)
+        clock.now += 4
+        acc.publish()
+    stats = acc.stats()
+    assert (stats.num_takes, stats.wait_seconds, stats.merge_seconds, stats.update_seconds) == (600, 600, 1200, 2400)
+    assert len(round_of(acc).activity._takes) <= 256
 
 
 def test_steps_per_second_fall_when_the_steps_stop(acc, clock):

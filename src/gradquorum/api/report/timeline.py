@@ -28,7 +28,7 @@ def phases_of(take: TakeTimes) -> list[Interval]:
     phases = [Interval(take.called, take.detached, "wait")]
     if take.delivered is not None:
         phases.append(Interval(take.detached, take.delivered, "merge"))
-        if take.published is not None:
+        if take.published is not None and take.published > take.delivered:
             phases.append(Interval(take.delivered, take.published, "update"))
     return phases
 

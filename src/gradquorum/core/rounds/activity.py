@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import deque
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from gradquorum.core.rounds.arrivals import Arrivals
 from gradquorum.core.rounds.membership import Worker
@@ -22,6 +23,7 @@ MAX_WORKERS = 4096
 RECENT_GRADIENTS = 64
 """Of each worker."""
 RECENT_STEPS = 128
+_MAX_TAKES = 2 * RECENT_STEPS
 _NO_COUNTS = {status.value: 0 for status in STATUSES}
 
 Event = tuple[float | None, float, str]
@@ -36,6 +38,26 @@ class TakeTimes(Struct, array_like=True, gc=False):
     detached: float
     delivered: float | None = None
     published: float | None = None
+
+
+class Totals(Struct, array_like=True, frozen=True, gc=False):
+    """A number of takes, and the seconds of their phases."""
+
+    num_takes: int = 0
+    wait: float = 0.0
+    merge: float = 0.0
+    update: float = 0.0
+
+    def plus(self, takes: list[TakeTimes]) -> Totals:
+        """Return the totals with these takes, too."""
+        wait, merge, update = self.wait, self.merge, self.update
+        for times in takes:
+            wait += times.detached - times.called
+            if times.delivered is not None:
+                merge += times.delivered - times.detached
+                if times.published is not None and times.published > times.delivered:
+                    update += times.published - times.delivered
+        return Totals(self.num_takes + len(takes), wait, merge, update)
 
 
 class WorkerRecord(Struct, array_like=True, gc=False):
@@ -63,10 +85,8 @@ class Recording(Struct, array_like=True, gc=False):
     """When the recent steps began, in any order."""
     takes: list[TakeTimes]
     """The recent ones, oldest first."""
-    num_takes: int
-    wait_seconds: float
-    merge_seconds: float
-    update_seconds: float
+    totals: Totals
+    """Of all takes."""
 
 
 class _History:
@@ -89,8 +109,7 @@ class Activity:
     """
 
     __slots__ = (
-        "_expired_seconds", "_forgotten", "_histories", "_merge_seconds", "_num_takes", "_published_step", "_starts",
-        "_takes", "_update_seconds", "_updating", "_wait_seconds", "arrivals",
+        "_expired_seconds", "_forgotten", "_histories", "_older", "_published_step", "_starts", "_takes", "arrivals",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -101,13 +120,12 @@ class Activity:
         self._starts = [(0, monotonic())] * RECENT_STEPS
         """A step and when it began, at the index ``step % RECENT_STEPS``."""
         self._published_step: int | None = None
-        self._takes: deque[TakeTimes] = deque(maxlen=RECENT_STEPS)
-        self._updating: TakeTimes | None = None
-        """The take that was delivered last, until the step after it is published."""
+        self._takes: list[TakeTimes] = []
+        """The recent ones, oldest first."""
+        self._older = Totals()
+        """The takes before those. Adding them up in batches costs less than doing so in each take."""
         self._expired_seconds = 0.0
         """The waits of the takes that timed out since the last quorum. They belong to the step that is open."""
-        self._num_takes = 0
-        self._wait_seconds = self._merge_seconds = self._update_seconds = 0.0
 
     # Workers
 
@@ -146,40 +164,29 @@ class Activity:
 
     def detached(self, step: int, called: float, num_here: int) -> TakeTimes:
         """Record that a take has got the round of a step, and that the next begins with so many gradients."""
-        now = monotonic()
-        called -= self._expired_seconds
+        now, takes, following = monotonic(), self._takes, step + 1
+        times = TakeTimes(step, called - self._expired_seconds, now)
         self._expired_seconds = 0.0
-        times = TakeTimes(step, called, now)
-        self._takes.append(times)
-        self._num_takes += 1
-        self._wait_seconds += now - called
-        self._starts[(step + 1) % RECENT_STEPS] = step + 1, now
+        self._starts[following % RECENT_STEPS] = following, now
+        takes.append(times)
+        if len(takes) > _MAX_TAKES:
+            self._takes, self._older = takes[-RECENT_STEPS:], self._older.plus(takes[:-RECENT_STEPS])
         if self.arrivals is not None:
-            self.arrivals.begin(step + 1, num_here)
+            self.arrivals.begin(following, num_here)
         return times
 
-    def delivered(self, times: TakeTimes) -> None:
-        """Record that a take returns its result."""
-        times.delivered = now = monotonic()
-        self._merge_seconds += now - times.detached
-        self._updating = times
-
     def published(self, step: int) -> None:
-        """Record the publication of a step. If it follows the take that was delivered last, that ends an update."""
-        if step == self._published_step:
-            return
-        now, times = monotonic(), self._updating
-        self._published_step, self._updating = step, None
-        self._starts[step % RECENT_STEPS] = step, now
-        if times is not None and times.delivered is not None and step == times.step + 1:
-            times.published = now
-            self._update_seconds += now - times.delivered
+        """Record the publication of a step. If it follows the last take, that ends an update."""
+        if step != self._published_step:
+            self._published_step, now = step, monotonic()
+            self._starts[step % RECENT_STEPS] = step, now
+            if self._takes and (times := self._takes[-1]).step == step - 1 and times.published is None:
+                times.published = now
 
     def updated(self, step: int) -> None:
         """Record the end of an update that went on after its step was published, as on Ray."""
         now, times = monotonic(), self._takes[-1] if self._takes else None
         if times is not None and times.published is not None and step == times.step + 1:
-            self._update_seconds += now - times.published
             times.published, self._starts[step % RECENT_STEPS] = now, (step, now)
 
     def restarted(self, step: int, num_here: int) -> None:
@@ -198,6 +205,5 @@ class Activity:
                 copies = history.counts.copy(), history.joined, list(history.events)
                 workers.append(WorkerRecord(to_worker(name), *copies, members.get(name, False)))
         starts = [start for _, start in self._starts]
-        takes = [times.__copy__() for times in list(self._takes)]  # type: ignore[attr-defined]
-        seconds = self._wait_seconds, self._merge_seconds, self._update_seconds
-        return Recording(monotonic(), is_waiting, counts, workers, starts, takes, self._num_takes, *seconds)
+        older, takes = self._older, [replace(times) for times in self._takes.copy()]
+        return Recording(monotonic(), is_waiting, counts, workers, starts, takes[-RECENT_STEPS:], older.plus(takes))

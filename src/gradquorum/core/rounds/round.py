@@ -20,7 +20,6 @@ Loops in a ``with self._lock`` follow the rules of `gradquorum.core.system.locks
 
 from __future__ import annotations
 
-import itertools
 import threading
 import weakref
 from collections import deque
@@ -48,8 +47,8 @@ from gradquorum.core.rounds.records import (
     check_row_shapes,
     merged_row_shapes,
 )
-from gradquorum.core.rounds.waiters import Handle, Ticket, cancel_closed, check_may_wait, leave_line
-from gradquorum.core.system.clock import Deadline
+from gradquorum.core.rounds.waiters import Handle, Ticket, cancel_closed, check_may_wait, leave_line, older_in_words
+from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 
@@ -210,9 +209,11 @@ class Round:
         worker, sequence = contribution.worker, contribution.sequence
         with self._lock:
             while True:
-                self._recover()
+                if self._queue or self.abandoned:  # here and in `enqueue`, a test costs less than a call
+                    self._recover()
                 version = self._version
-                self._check_open(handle)
+                if handle.closed:
+                    self._check_open(handle)
                 step, log, marks, accepted = self.step, self._open, NO_MARKS, 0
                 if worker is not None and sequence is not None:
                     marks = self._marks.get(worker, NO_MARKS)
@@ -362,8 +363,10 @@ class Round:
             ClosedError: the handle has been closed.
         """
         with self._lock:
-            self._recover()
-            self._check_open(ticket.handle)
+            if self._queue or self.abandoned:
+                self._recover()
+            if ticket.handle.closed:
+                self._check_open(ticket.handle)
             most = self._membership.most
             if most is not None and ticket.num_required > most:
                 raise InvalidArgumentError(
@@ -384,7 +387,7 @@ class Round:
             have, need = self._open.num_gradients, ticket.num_required
             error = DeadlineExceededError(
                 f"take: have {have}, need {need} at step {self.step}; {self._num_stale} dropped as stale "
-                f"since the round began{self._deferred_in_words()}{self._older_in_words(ticket)}",
+                f"since the round began{self._deferred_in_words()}{older_in_words(self._queue, ticket)}",
                 have=have,
                 need=need,
                 step=self.step,
@@ -397,11 +400,6 @@ class Round:
     def _deferred_in_words(self) -> str:
         waiting = len(self._deferred.contributions)
         return f", {waiting} deferred to the next one" if waiting else ""
-
-    def _older_in_words(self, ticket: Ticket) -> str:
-        older = itertools.takewhile(lambda other: other is not ticket, list(self._queue))
-        needs = [other.num_required for other in older]
-        return f"; older takes come first: {len(needs)}, of which the oldest needs {needs[0]}" if needs else ""
 
     def withdraw(self, ticket: Ticket, error: Exception | None = None) -> bool:
         """Take a ticket out of the queue, and decide it with the error if there is one; False if it was decided."""
@@ -420,7 +418,7 @@ class Round:
             if self._is_bounded:
                 self.budget.notify_waiters()
             if ticket.times is not None:
-                self.activity.delivered(ticket.times)
+                ticket.times.delivered = monotonic()
 
     @property
     def is_entered(self) -> bool:

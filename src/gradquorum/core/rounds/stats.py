@@ -155,10 +155,10 @@ def summarize(recording: Recording) -> Stats:
     counts = recording.counts
     return Stats(
         **{status: counts[status] + sum(worker.counts[status] for worker in recording.workers) for status in counts},
-        num_takes=recording.num_takes,
-        wait_seconds=recording.wait_seconds,
-        merge_seconds=recording.merge_seconds,
-        update_seconds=recording.update_seconds,
+        num_takes=recording.totals.num_takes,
+        wait_seconds=recording.totals.wait,
+        merge_seconds=recording.totals.merge,
+        update_seconds=recording.totals.update,
         steps_per_second=_steps_per_second(recording),
         ranking=tuple(sorted(workers, key=_slowness, reverse=True)),
     )

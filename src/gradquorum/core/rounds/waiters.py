@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -87,6 +88,12 @@ class Ticket(Waiter, eq=False, kw_only=True):
     def decided(self) -> bool:
         """Whether it has been filled or ended."""
         return self.batch is not None or self.error is not None
+
+
+def older_in_words(queue: deque[Ticket], ticket: Ticket) -> str:
+    """Return a clause about the takes that wait in front of one; empty if there is none."""
+    needs = [other.num_required for other in itertools.takewhile(lambda other: other is not ticket, list(queue))]
+    return f"; older takes come first: {len(needs)}, of which the oldest needs {needs[0]}" if needs else ""
 
 
 def wake_all(line: deque[Waiter]) -> None:
