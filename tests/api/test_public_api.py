@@ -277,6 +277,12 @@ def test_import_loads_no_framework_and_nothing_heavy():
     assert not loaded & heavy
 
 
+def test_import_loads_no_code_for_statistics_reports_or_checkpoints():
+    loaded = run_python("import sys, gradquorum; print(*sys.modules)").split()
+    lazy = ("gradquorum.core.rounds.stats", "gradquorum.api.report", "gradquorum.core.checkpoint")
+    assert [name for name in loaded if name.startswith(lazy)] == []
+
+
 def test_import_is_quiet_and_warns_of_nothing():
     done = subprocess.run(
         [sys.executable, "-W", "error", "-c", "import gradquorum"], capture_output=True, text=True, timeout=60

@@ -8,7 +8,6 @@ from typing import Any
 from numpy import ndarray
 from numpy.typing import NDArray
 
-from gradquorum.core.checkpoint.state import decode, encode
 from gradquorum.core.dtypes import real_dtype, round_weight
 from gradquorum.core.engine import get_engine
 from gradquorum.core.errors import CancelledError, ClosedError, InvalidArgumentError, ResourceExhaustedError, no_memory
@@ -269,6 +268,8 @@ class RoundHost:
 
     def encode(self, snapshot: Snapshot) -> dict[str, NDArray[Any]]:
         """Return a snapshot of the round as arrays by name; without memory, raise `ResourceExhaustedError`."""
+        from gradquorum.core.checkpoint.state import encode  # most programs never need it
+
         try:
             return encode(snapshot, self.spec, self._reducers)
         except MemoryError as error:
@@ -286,6 +287,8 @@ class RoundHost:
             ClosedError: the handle is closed.
             ResourceExhaustedError: there is no memory for the copies. Nothing has changed.
         """
+        from gradquorum.core.checkpoint.state import decode
+
         try:
             snapshot = decode(state, self.spec, self._reducers)
         except MemoryError as error:
