@@ -1,4 +1,4 @@
-"""The examples in the documentation do what it says, its links lead somewhere, and the README stays short."""
+"""The examples in the documentation do what it says, its links lead somewhere, and it stays short."""
 
 import doctest
 import re
@@ -75,6 +75,11 @@ def test_broken_links_are_found(tmp_path):
 
 def test_readme_is_under_a_thousand_words():
     assert len((ROOT / "README.md").read_text(encoding="utf-8").split()) < 1000
+
+
+def test_manual_is_under_22_000_words():
+    pages = [ROOT / "README.md", *DOCS.glob("*.md")]
+    assert sum(len(page.read_text(encoding="utf-8").split()) for page in pages) < 22_000
 
 
 def test_readme_links_to_every_page():

@@ -5,11 +5,11 @@ same program accepts ids in any order, repeated or not, in eager mode, in `tf.fu
 Importing this module imports TensorFlow; importing `gradquorum` does not. ``docs/from-tensorflow.md`` lists the main
 differences from TensorFlow 2.21. The others follow.
 
-## Arguments
+# Arguments
 
 * Ids, `local_step` and `grad_shape` must be integers. TensorFlow converts floats, and bools as ids or step, and raises
   `UnimplementedError` for strings. Here all are refused: with a `TypeError` while a graph or function is built, else
-  with `InvalidArgumentError`.
+  with `tf.errors.InvalidArgumentError`.
 * An invalid gradient is refused even if it is stale; TensorFlow does not check those.
 * `grad_shape` is checked, and must be a vector, also where no shape is declared; TensorFlow ignores it there. In it, -1
   means unknown.
@@ -21,9 +21,9 @@ differences from TensorFlow 2.21. The others follow.
 * `dtype` cannot be an enum number, nor `reduction_type` bytes or None: write `tf.float32` and `"MEAN"`. The error for
   an invalid one lists what is allowed; in a graph it is also a `ValueError`, and for a `dtype` a `TypeError`.
 * Over a server and in a `tf.function`, `num_required` may be an int64, but not a bool; TensorFlow raises `TypeError`.
-  Several entries from a placeholder, which kill TensorFlow's process, raise `InvalidArgumentError` (sparse).
+  Several entries from a placeholder, which kill TensorFlow's process, raise `tf.errors.InvalidArgumentError` (sparse).
 
-## Attributes
+# Attributes
 
 * The accumulators derive from this module's `ConditionalAccumulatorBase`, not from TensorFlow's.
 * `.name` in eager mode is the last component of `name`; TensorFlow's is empty.
@@ -31,13 +31,14 @@ differences from TensorFlow 2.21. The others follow.
 * In a `tf.function` a sparse take has the declared static shapes, though rows may have more dimensions than declared.
   TensorFlow's are unknown.
 
-## Errors
+# Errors
 
 An eager call raises TensorFlow's error classes. In a `tf.function`, and in a graph over a server, so do invalid
 arguments, exhausted memory, and takes that are cancelled or time out. A closed accumulator and a lost server arrive
-there as `UnknownError`, because on `UnavailableError` a `MonitoredSession` would try in vain to recover.
+there as `tf.errors.UnknownError`, because on `tf.errors.UnavailableError` a `MonitoredSession` would try in vain to
+recover.
 
-## Control flow
+# Control flow
 
 Over a server, the operations of a graph also work inside functions, `tf.cond`, loops and datasets; TensorFlow refuses
 that, because a reference cannot be passed in. The following is the same as in TensorFlow, but easy to overlook:
@@ -47,7 +48,7 @@ that, because a reference cannot be passed in. The following is the same as in T
 * TensorFlow 2's control flow refuses a graph's sparse accumulator inside `tf.compat.v1.cond`, because its handle is a
   reference.
 
-## Inside a graph
+# Inside a graph
 
 A Python function in a session can neither be cancelled nor raise most of TensorFlow's errors. So a small accumulator of
 TensorFlow's own, the *gate*, counts, judges and waits. Each gradient passes it as a single row id, and our engine

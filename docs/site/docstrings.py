@@ -1,0 +1,21 @@
+"""A Griffe extension that prepares our docstrings for the reference."""
+
+import re
+
+import griffe
+
+
+class Docstrings(griffe.Extension):
+    def on_instance(self, *, obj, **_):
+        if obj.docstring:
+            text = re.sub(r"^Example:$", "Examples:", obj.docstring.value, flags=re.MULTILINE)  # Griffe's word
+            obj.docstring.value = re.sub(r"`+docs/([\w-]+\.md)`+", r"[docs/\1](../\1)", text)
+
+    def on_class(self, *, cls, **_):
+        """Let members inherit docstrings, as `help` does, and add the details of bases that have no page."""
+        for base in cls.mro():
+            for name, member in cls.members.items():
+                if not member.is_alias and not member.docstring and name in base.members:
+                    member.docstring = base.members[name].docstring
+            if base.name.startswith("Abstract") and base.docstring and cls.docstring:
+                cls.docstring.value += "\n\n" + base.docstring.value.partition("\n\n")[2]

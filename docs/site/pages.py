@@ -1,0 +1,68 @@
+"""MkDocs hooks that make a site of pages which are written to be read in the repository."""
+
+import logging
+import posixpath
+import re
+from pathlib import Path
+
+from mkdocs.structure.files import File
+
+log = logging.getLogger("mkdocs.hooks.pages")
+
+TOP_PAGES = {"README.md": "index.md", "CONTRIBUTING.md": "contributing.md", "CHANGELOG.md": "changelog.md"}
+CODE_OR_LINK = re.compile(r"```.*?```|`[^`\n]*`|\]\((?![\w+]+:)(?P<path>[^)#\s]+)", re.DOTALL)
+REMOTE = re.compile(
+    r"""<\w[^<>]*\s(?:src|srcset|data|poster)=["']?(?:https?:)?//[^<>]*>|<link\s[^<>]*href=["']?(?:https?:)?//[^<>]*>"""
+)
+POLICY = "default-src 'self' 'unsafe-inline' file: data: blob:"
+
+
+def in_site(path):
+    """Return where a file of the repository is in the site."""
+    if path == "examples":
+        return "examples/index.md"
+    if path.startswith("examples/"):
+        return path.removesuffix(".py") + ".md"
+    return TOP_PAGES.get(path, path.removeprefix("docs/"))
+
+
+def on_files(files, config):
+    """Add the pages at the top of the repository and the examples; order all as the README's table does."""
+    root = Path(config.config_file_path).parent
+    pages = {uri: (root / name).read_text(encoding="utf-8") for name, uri in TOP_PAGES.items()}
+    pages["examples/index.md"] = "# Examples\n\nShort, complete programs, from the folder `examples`.\n\n"
+    examples = [{"Summary": "examples/index.md"}]
+    for file in sorted(root.glob("examples/*.py")):
+        source, uri = file.read_text(encoding="utf-8"), in_site(f"examples/{file.name}")
+        summary = source.partition("\n")[0].strip('"')
+        pages[uri] = f"# {file.name}\n\n````python\n{source}````\n"
+        pages["examples/index.md"] += f"* [{file.name}](../examples/{file.name}): {summary}\n"
+        examples.append({file.name: uri})
+    for uri, text in pages.items():
+        files.append(File.generated(config, uri, content=text))
+
+    table = pages["index.md"].partition("\n## Documentation\n")[2]
+    listed = re.findall(r"^\| \[([^]]+)\]\(docs/([\w-]+\.md)\)", table, re.MULTILINE)
+    config.nav = [{"Home": "index.md"}, *({title: uri} for title, uri in listed), {"Examples": examples}]
+    config.nav += [{"Contributing": "contributing.md"}, {"Changelog": "changelog.md"}]
+
+
+def on_page_markdown(markdown, page, **_):
+    """Turn links between files of the repository into links between pages. MkDocs then checks them."""
+    uri = page.file.src_uri
+    folder = "" if uri in TOP_PAGES.values() else posixpath.dirname(f"docs/{uri}" if "/" not in uri else uri)
+
+    def moved(match):
+        if match["path"] is None:
+            return match[0]
+        target = in_site(posixpath.normpath(posixpath.join(folder, match["path"])))
+        return "](" + posixpath.relpath(target, posixpath.dirname(uri) or ".")
+
+    return CODE_OR_LINK.sub(moved, markdown)
+
+
+def on_post_page(output, page, **_):
+    """Report what a page would load from another host, and have the browser forbid it to the theme's scripts."""
+    for tag in REMOTE.findall(output):
+        log.warning("%s loads from another host: %s", page.file.src_uri, tag)
+    return output.replace("<head>", f'<head><meta http-equiv="Content-Security-Policy" content="{POLICY}">', 1)
