@@ -19,7 +19,7 @@ SHELL := /bin/sh
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
 .PHONY: help demo test test-slow test-frameworks test-ray test-newest test-all soak lint bench sanitize sanitize-cpp sanitize-python \
-        fuzz guard accept-instructions clean FORCE
+        fuzz guard accept-instructions docs dist clean FORCE
 
 MAIN := .venv
 ALL := .venv-all
@@ -101,7 +101,7 @@ $(1)/.group-$(2): $(1)/.package pyproject.toml
 	@echo "make: installing the $(2) tools into $$(@D)"
 	@$$(PIP_INSTALL) --group $(2) && touch $$@
 endef
-$(foreach venv,$(VENVS),$(foreach group,lint test frameworks rivals ray,$(eval $(call group_rule,$(venv),$(group)))))
+$(foreach venv,$(VENVS),$(foreach group,lint test frameworks rivals ray docs dist,$(eval $(call group_rule,$(venv),$(group)))))
 
 # --- what people run --------------------------------------------------------------------------------------------------
 
@@ -118,7 +118,10 @@ endef
 # tests/tiers.py sorts the cases into tiers. They run in three groups, in separate processes: many tests fork, which may deadlock
 # beside JAX's threads (collecting the frameworks' folders starts those), and the tests on Ray share a cluster.
 PYTEST := -m pytest $(PYTEST_SPREAD)
-NO_FRAMEWORK_FOLDERS := tests --ignore=tests/jax --ignore=tests/tensorflow --ignore=tests/torch
+# Those of the site and the wheel need what `make docs` and `make dist` have built, and are run by them.
+SITE_TESTS := tests/test_site.py
+DIST_TESTS := tests/install/test_dist.py
+NO_FRAMEWORK_FOLDERS := tests $(addprefix --ignore=,tests/jax tests/tensorflow tests/torch $(SITE_TESTS) $(DIST_TESTS))
 PLAIN_TESTS := $(NO_FRAMEWORK_FOLDERS) -m "not ray and not frameworks"
 SLOW_TESTS := $(NO_FRAMEWORK_FOLDERS) -m "not ray and not frameworks and not quick"
 FRAMEWORK_TESTS := tests -m frameworks
@@ -167,6 +170,20 @@ lint: $(MAIN)/.group-lint ## ruff, mypy, and the layers of the imports
 	$(MAIN)/bin/mypy
 	$(MAIN)/bin/lint-imports --no-logo
 	@echo "make lint: nothing to complain about."
+
+docs: $(MAIN)/.group-docs $(MAIN)/.group-test ## the manual and the reference as a site, in build/site
+	NO_MKDOCS_2_WARNING=1 $(MAIN)/bin/mkdocs build
+	$(MAIN)/bin/python $(PYTEST) --quiet --tier ci --require-all $(SITE_TESTS) $(PYTEST_ARGS)
+	@echo "make docs: open build/site/index.html; for the search, run $(MAIN)/bin/mkdocs serve"
+
+# `build` makes the wheel from the sdist, so a file that is missing there fails it. auditwheel looks for patchelf on the PATH.
+dist: $(MAIN)/.group-dist $(MAIN)/.group-test ## the sdist and a manylinux wheel, in dist; tries the wheel without a compiler
+	rm -rf dist build/dist
+	$(MAIN)/bin/python -m build --quiet --outdir build/dist -Ccmake.define.GRADQUORUM_PYTHON=ON
+	PATH="$(CURDIR)/$(MAIN)/bin:$$PATH" auditwheel repair --wheel-dir dist build/dist/*.whl
+	mv build/dist/*.tar.gz dist
+	$(MAIN)/bin/python -m pytest --quiet --tier ci --require-all $(DIST_TESTS) $(PYTEST_ARGS)
+	@echo "make dist: built" dist/*
 
 BENCH := $(if $(RIVALS),$(ALL),$(MAIN))
 bench: $(BENCH)/.package $(if $(RIVALS),$(BENCH)/.group-frameworks $(BENCH)/.group-rivals $(BENCH)/.group-ray) ## the benchmarks (BENCH_ARGS, RIVALS=1)
