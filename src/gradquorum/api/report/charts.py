@@ -14,7 +14,7 @@ from gradquorum.core.rounds.stats import duration
 _WIDTH = 920
 _LANE, _BAR = 34, 18
 """Heights of a lane and of its bars."""
-_CHARACTER = 8.4
+_CHARACTER = 9
 """Generous width of a character of a label."""
 _STEP_CHART_HEIGHT = 120
 _CLASSES = {"stale": "dropped", "skipped": "dropped", "refused": "dropped", "deferred": "accepted"}
