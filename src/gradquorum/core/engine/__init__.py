@@ -6,25 +6,27 @@ import importlib.util
 import warnings
 
 from gradquorum.core.engine.interface import AbstractEngine
-from gradquorum.core.engine.reference import ReferenceEngine
 from gradquorum.core.errors import InvalidArgumentError, level_of_caller
 
+# A broken native module must not pass for a missing one, so it is looked for, not tried.
+_NAMES = ("reference",) if importlib.util.find_spec("gradquorum._native") is None else ("native", "reference")
 
-def _engines_here() -> dict[str, AbstractEngine]:
-    """Return the engines of this installation, the default one first."""
-    engines: dict[str, AbstractEngine] = {}
-    if importlib.util.find_spec("gradquorum._native") is not None:  # a broken one must not pass for a missing one
+
+def _make_engine(name: str) -> AbstractEngine:
+    if name == "native":
         from gradquorum.core.engine.native import NativeEngine
 
-        engines["native"] = NativeEngine()
-    engines["reference"] = ReferenceEngine()
-    return engines
+        return NativeEngine()
+    from gradquorum.core.engine.reference import ReferenceEngine
+
+    return ReferenceEngine()
 
 
-_engines = _engines_here()
+_engines = {_NAMES[0]: _make_engine(_NAMES[0])}
+"""Those that have been asked for."""
 _warned = False
 
-engine_name: str = next(iter(_engines))
+engine_name: str = _NAMES[0]
 """The default engine: ``"native"`` (C++) if it is installed, else ``"reference"`` (NumPy), which warns once."""
 
 coo_memory = _engines[engine_name].coo_memory
@@ -39,7 +41,7 @@ TENSOR_MEMORY: tuple[type, ...] = _engines[engine_name].tensor_memory
 
 def available_engines() -> tuple[str, ...]:
     """Return the names of the engines of this installation, the default one first."""
-    return tuple(_engines)
+    return _NAMES
 
 
 def get_engine(name: str | None = None) -> AbstractEngine:
@@ -51,9 +53,9 @@ def get_engine(name: str | None = None) -> AbstractEngine:
     if name is None:
         _warn_if_slow()
         return _engines[engine_name]
-    if not isinstance(name, str) or name not in _engines:
+    if not isinstance(name, str) or name not in _NAMES:
         raise InvalidArgumentError(f"engine: expected one of {available_engines()} in this installation, got {name!r}")
-    return _engines[name]
+    return _engines.get(name) or _engines.setdefault(name, _make_engine(name))
 
 
 def trim_memory(from_bytes: int = 0) -> int:
@@ -62,7 +64,7 @@ def trim_memory(from_bytes: int = 0) -> int:
     Returns:
         How many bytes that were.
     """
-    return sum(engine.trim_memory(from_bytes) for engine in _engines.values())
+    return sum(engine.trim_memory(from_bytes) for engine in list(_engines.values()))
 
 
 def _warn_if_slow() -> None:

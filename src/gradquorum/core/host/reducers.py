@@ -8,7 +8,6 @@ from typing import Any
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.interface import AbstractEngine
 from gradquorum.core.engine.records import ReducerSpec
-from gradquorum.core.engine.weighting import weighing_dense_reducer, weighing_sparse_reducer
 from gradquorum.core.inputs.arrays import MAX_INT64
 from gradquorum.core.inputs.specs import DenseSpec, RoundSpec, SparseSpec
 
@@ -27,9 +26,11 @@ def make_reducers(spec: RoundSpec, *, num_threads: int | None = None) -> list[An
 
 def _reducer(engine: AbstractEngine, member: SparseSpec | DenseSpec, spec: ReducerSpec, *, weighs: bool) -> Any:
     """Return the reducer of a member."""
-    if isinstance(member, SparseSpec):
-        return weighing_sparse_reducer(engine, spec) if weighs else engine.sparse_reducer(spec)
-    return weighing_dense_reducer(engine, spec) if weighs else engine.dense_reducer(spec)
+    if not weighs:
+        return engine.sparse_reducer(spec) if isinstance(member, SparseSpec) else engine.dense_reducer(spec)
+    from gradquorum.core.engine.weighting import weighing_dense_reducer, weighing_sparse_reducer
+
+    return (weighing_sparse_reducer if isinstance(member, SparseSpec) else weighing_dense_reducer)(engine, spec)
 
 
 def make_mergers(spec: RoundSpec, *, num_threads: int | None = None) -> list[Any]:
