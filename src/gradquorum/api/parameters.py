@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections.abc import Mapping
 from typing import Any, Self
@@ -11,7 +10,7 @@ from numpy.typing import NDArray
 
 from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.api.internal import check_take, spec_of, target_of
-from gradquorum.core.errors import InvalidArgumentError, ParametersClosedError, no_memory
+from gradquorum.core.errors import InvalidArgumentError, ParametersClosedError, UnavailableError, no_memory
 from gradquorum.core.inputs.arguments import check_count, check_timeout
 from gradquorum.core.inputs.arrays import as_integer
 from gradquorum.core.system.locks import new_lock, try_acquire
@@ -31,8 +30,8 @@ class Parameters:
     holds its share of them. There this object pickles as a handle that only reads.
 
     If a group on Ray has parameters already, as after the death of its chief, this attaches to them and draws nothing.
-    They then last until all their makers have closed. When a shard dies, all go back to the last checkpoint: `update`,
-    `assign`, `export` or `save` raises `UnavailableError` with that `step`, once, and workers' lookups wait for it.
+    They then last until all their makers have closed. When a shard dies, all go back to the last checkpoint: `update`
+    raises `UnavailableError` with that `step`, once, and so does an `assign`, `export` or `save` that comes before it.
     Without `checkpoint` they are lost, and every call says so until a `load`.
 
     From now on the group drops a gradient of a future step as stale: it was computed before a `load`.
@@ -242,15 +241,25 @@ class Parameters:
 
         Raises:
             OSError: with `checkpoint` and no `checkpoint_every`, the save failed. Nothing is closed.
+            UnavailableError: on Ray, that save found that a shard had died. It is closed all the same.
         """
-        step, store = self.step, self._store
-        if self._is_maker and store is not None:
-            # A program that only read must not replace another's newer checkpoint.
-            if self._folder is not None and self._every is None and self._folder not in store.saved_in:
-                with contextlib.suppress(ParametersClosedError):  # by a load that failed
-                    store.save(self._folder)
-            store.close()
-        self._last_step, self._reader, self._store = step, None, None  # the memory goes with them
+        store = self._store if self._is_maker else None
+        # A program that only read must not replace another's newer checkpoint.
+        if store is not None and self._folder is not None and not self._every and self._folder not in store.saved_in:
+            try:
+                store.save(self._folder)
+            except ParametersClosedError:  # by a load that failed
+                pass
+            except UnavailableError:
+                self._close()
+                raise
+        self._close()
+
+    def _close(self) -> None:
+        self._last_step = self.step
+        if self._is_maker and self._store is not None:
+            self._store.close()
+        self._reader = self._store = None  # the memory goes with them
 
     def __enter__(self) -> Self:
         return self

@@ -167,9 +167,7 @@ class SyncReplicas:
         """
         if self._update is not None:
             self._heard, self._heard_step = self._last_sequences(), group.global_step
-            # On Ray a new chief takes the parameters of the last one over, so its workers may stay.
-            takes_over = isinstance(self._update, Parameters) and not isinstance(target_of(group).address, str | None)
-            if (num_found := target_of(group).num_workers_found) and not takes_over:
+            if (num_found := target_of(group).num_workers_found) and not self._has_shards:
                 _logger.warning(
                     "%d workers were here before this chief's group was opened. If they are those of a chief that was "
                     "killed, they train on its parameters: end its round by attach(shared_name, "
@@ -206,6 +204,11 @@ class SyncReplicas:
     def _is_chief(self) -> bool:
         """Whether `update` was given in this process. A forked child only has workers, like one that unpickled this."""
         return self._update is not None and self._process == os.getpid()
+
+    @property
+    def _has_shards(self) -> bool:
+        """Whether the parameters are on Ray, where they outlive a chief, and their coordinator publishes the steps."""
+        return isinstance(self._update, Parameters) and not isinstance(target_of(self._group).address, str | None)
 
     def run(self, rounds: int | None, *, timeout: float | None = None) -> int:
         """Run rounds: wait for the required gradients, update the parameters, publish the next step.
@@ -257,7 +260,8 @@ class SyncReplicas:
     def _run(self, update: AbstractUpdate | Parameters, rounds: int | None, timeout: float | None) -> int:
         made = 0
         self._forget_outdated()
-        self._publish_current()
+        if not self._has_shards:
+            self._publish_current()
         take = functools.partial(self._take_for, update)
         try:
             while rounds is None or made < rounds:

@@ -4,6 +4,7 @@ import collections
 import gc
 import pickle
 import shutil
+import signal
 from pathlib import Path
 
 import numpy as np
@@ -14,7 +15,9 @@ from gradquorum.optim import SGD, Adagrad, SparseAdam
 from gradquorum.ray import Target
 from gradquorum.targets.ray.client import calls, reader
 from gradquorum.targets.ray.cluster import find_actor
-from tests.support import TIMEOUT, wait_until
+from gradquorum.targets.ray.coordinator.binding import Binding
+from gradquorum.targets.ray.protocol.parameters import TableStatus
+from tests.support import TIMEOUT, look_into, wait_for_waiters, wait_until
 from tests.tables import test_checkpoints, training
 
 pytestmark = pytest.mark.ray
@@ -186,6 +189,58 @@ def test_folder_that_the_shards_do_not_share_is_refused_and_keeps_its_checkpoint
     assert test_checkpoints.files_in(ours) == before
 
 
+def test_update_that_fails_on_a_shard_takes_all_back_and_lookups_go_on(group, tmp_path):
+    def fail_once(shard):
+        def fail(*arguments):
+            del shard._tables._allocated()["emb"].update
+            raise MemoryError
+
+        shard._tables._allocated()["emb"].update = fail
+
+    with gq.Parameters(group, SGD(1.0), checkpoint=tmp_path) as params:
+        step(params)
+        look_into(group._target.client.shards[1], fail_once)
+        with pytest.raises(gq.UnavailableError, match="checkpoint of step 0"):
+            step(params)
+        assert group.published_step == 0
+        assert params.lookup({"emb": range(6)}, timeout=TIMEOUT)["emb"].tolist() == [[0]] * 6
+
+
+def test_update_that_waits_while_its_parameters_are_closed_does_not_bring_them_back(group, run_thread, tmp_path):
+    params = gq.Parameters(group, SGD(), checkpoint=tmp_path, checkpoint_every=100)
+    step(params)
+    update = run_thread(params.update, 1)
+    wait_for_waiters(group, 1)
+    params.close()
+    group.apply(ONES, 1, worker=0)
+    assert isinstance(update.error(), gq.ClosedError)
+    assert (group.published_step, group.num_undelivered) == (1, 1)
+
+
+def test_signal_handler_can_save_during_an_export(group, tmp_path, monkeypatch):
+    def lookup_and_signal(*arguments):
+        monkeypatch.undo()
+        signal.raise_signal(signal.SIGUSR1)
+        return reader.ShardReader.lookup(*arguments)
+
+    with gq.Parameters(group, SGD()) as params:
+        before = signal.signal(signal.SIGUSR1, lambda *_: params.save(tmp_path))
+        try:
+            monkeypatch.setattr(reader.ShardReader, "lookup", lookup_and_signal)
+            params.export("emb")
+        finally:
+            signal.signal(signal.SIGUSR1, before)
+    assert (tmp_path / "manifest.safetensors").exists()
+
+
+@pytest.mark.parametrize("restarted", [0, 1])
+def test_parameters_that_are_lost_stay_so_when_another_shard_is_restarted(restarted):
+    binding, statuses = Binding(), [TableStatus(is_bound=True, is_recoverable=True)] * 2
+    statuses[restarted] = TableStatus()
+    binding.learn(statuses)
+    assert binding.is_lost and binding.status.is_recoverable
+
+
 # With actors of their own
 
 
@@ -259,3 +314,15 @@ def test_dead_shard_takes_all_back_to_the_checkpoint_or_every_call_says_so(
                 call()
         params.load(tmp_path)
         assert (group.global_step, handle.export("emb").tolist()) == (2, [[-2]] * 6)
+
+
+def test_close_that_cannot_save_for_a_dead_shard_says_so_and_ends_the_others(ray_cluster, name, tmp_path):
+    with gq.AccumulatorGroup(MEMBERS, name, target=Target(2)) as group:
+        params = gq.Parameters(group, SGD(), checkpoint=tmp_path)
+        step(params)
+    names = params._store._placement.shard_names
+    ray_cluster.kill(find_actor(names[0]))
+    with pytest.raises(gq.UnavailableError, match="the parameters are lost"):
+        params.close()
+    params.close()
+    wait_until(lambda: have_ended(names))

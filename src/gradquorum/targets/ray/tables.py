@@ -120,6 +120,7 @@ class ShardTables:
     def update(self, order: Order, merged: Iterable[Any]) -> None:
         """Step the tables by the merged members of an order's plans. If that fails, they are no longer whole."""
         version, tables = self._whole(), self._allocated()
+        self._stamp = order.stamp
         self._set(version=None)
         for plan, member in zip(order.plans, merged, strict=True):
             if member is not None:
@@ -127,7 +128,6 @@ class ShardTables:
                 values = values if order.factor is None else norms.scale(values, order.factor)
                 table = tables[self._names[plan.member]]
                 table.update(self._engine, order.rates[plan.member], indices, values, self._spec.options.num_threads)
-        self._stamp = order.stamp
         self._set(version=version._replace(step=order.step), last_update=order.update)
 
     async def get_status(self) -> TableStatus:
@@ -235,6 +235,6 @@ class ShardTables:
         """Write this shard's files of a checkpoint."""
         version = self._whole()
         saved = await self._in_thread(checkpoint.write_tables, folder, self._allocated())
-        if self._whole() != version:  # a restarted coordinator has forgotten to hold updates back
-            raise parameters_lost()
+        if self._whole() != version:
+            raise parameters_lost()  # an update came between, after the coordinator's restart; the maker tries again
         return version, saved

@@ -19,7 +19,9 @@ from numpy.typing import NDArray
 
 from gradquorum.core.errors import (
     ClosedError,
+    DeadlineExceededError,
     GradQuorumError,
+    ParametersClosedError,
     ParametersLostError,
     UnavailableError,
     parameters_lost,
@@ -101,7 +103,7 @@ class _Maker(Caller):
 class ShardStore(AbstractStore):
     """Keeps the tables on the shards of a round, and restores them from their checkpoint when a shard has died.
 
-    Guarded by ``_lock``: the pause of updates, and ``_rolled_back_to``.
+    Guarded by ``_lock``: the pause of updates, ``_unreported`` and ``_is_closed``.
     """
 
     reader: ShardReader
@@ -123,8 +125,9 @@ class ShardStore(AbstractStore):
         self.reader = ShardReader(self._placement, shards, target.spec.options.engine, waits_for_maker=False)
         self.saved_in = set()
         self._lock = new_rlock()
-        self._rolled_back_to: int | None = None
-        """The step of a rollback of which the user has not been told yet."""
+        self._unreported: dict[str, int] = {}
+        """The step of the last rollback, by the kinds of call that have not been told of it yet."""
+        self._is_closed = False
         self._has_checkpoint = False
         self._finalizer = weakref.finalize(self, release_later, self._maker)
         self._finalizer.atexit = False
@@ -132,10 +135,17 @@ class ShardStore(AbstractStore):
     # Pausing and recovering
 
     @contextlib.contextmanager
-    def _paused(self) -> Iterator[TableStatus | None]:
-        """Keep updates and other makers off the tables, and yield their status; None if their round is over."""
+    def _paused(self, *, holds_signals: bool = True) -> Iterator[TableStatus | None]:
+        """Keep updates and other makers off the tables, and yield their status; None if their round is over.
+
+        Signals are held back: a handler that saves would wait for this pause.
+        """
         number, coordinator = self._client.new_number(), self._client.coordinator
-        with self._lock:
+        with HeldSignals() as signals, self._lock:
+            if self._is_closed:
+                raise ParametersClosedError("these parameters have been closed")
+            if holds_signals:
+                signals.hold()
             try:
                 yield self._ask_coordinator(coordinator.pause_updates, number)
             finally:
@@ -146,34 +156,39 @@ class ShardStore(AbstractStore):
             return self._client.ask(method, number)
         return None
 
-    def _recovering(self, call: Callable[[], R], *, reports: bool = True) -> R:
-        """Make a call on whole tables. If they are lost, restore them, and then say so or make the call again.
+    def _recovering(self, call: Callable[[], R], kind: str | None = "other") -> R:
+        """Make a call on whole tables. If they are lost, restore them; then say so, or without a `kind` call again.
 
         Raises:
             UnavailableError: they have gone back to their checkpoint, or are lost for good.
         """
         for _ in range(_MAX_ATTEMPTS):
-            if reports:
-                self._report_rollback()
+            self._report_rollback(kind)
             with contextlib.suppress(ParametersLostError):
                 return call()
-            _again(self._recover)
+            with contextlib.suppress(ParametersLostError):  # another actor has died meanwhile
+                self._recover()
+        self._report_rollback(kind)
         raise parameters_lost()
 
     def _recover(self) -> None:
         folder = self._settings.folder
-        with HeldSignals() as signals, self._paused() as status:
+        with self._paused() as status:
             if status is not None and status.version is not None:  # only a call was lost, or another thread was faster
                 return
             if status is None or folder is None or not checkpoint.has_checkpoint(folder):
                 raise UnavailableError(str(parameters_lost()))
-            signals.hold()
-            self._rolled_back_to = self._load(folder)
-            _logger.warning("a shard has lost its parameters; all are back at step %d", self._rolled_back_to)
+            step = self._load(folder)
+            self._unreported = {"update": step, "other": step}
+            _logger.warning("a shard has lost its parameters; all are back at step %d", step)
 
-    def _report_rollback(self) -> None:
+    def _report_rollback(self, kind: str | None) -> None:
+        """Tell a call of a rollback. An update is always told, also if another thread's export has been."""
+        if kind is None:
+            return
         with self._lock:
-            step, self._rolled_back_to = self._rolled_back_to, None
+            step = self._unreported.pop(kind, None)
+            self._unreported.pop("other", None)
         if step is not None:
             raise UnavailableError(
                 f"a shard has lost its parameters, and all have gone back to the checkpoint of step {step}; call "
@@ -193,7 +208,7 @@ class ShardStore(AbstractStore):
 
     def _start(self, inits: Mapping[str, Init], seed: int) -> None:
         folder = self._settings.folder
-        with self._paused() as status:
+        with self._paused(holds_signals=False) as status:
             step = self._target.control(GlobalStep())  # raises if the group is closed
             assert status is not None
             if status.version is not None:
@@ -236,14 +251,17 @@ class ShardStore(AbstractStore):
         self.reader.last_step = step
 
     def close(self) -> None:
-        self._finalizer.detach()
         with contextlib.suppress(UnavailableError, ClosedError), self._paused():
+            self._is_closed = True
             self._maker.ask(ShardTables.leave, self._maker.token, True)
+            self._finalizer.detach()
+        self._is_closed = True
+        self._finalizer()  # if that failed, the shards must still be able to end
 
     # Reading and writing
 
     def lookup(self, ids: Wanted, timeout: float | None) -> Rows:
-        return self._recovering(functools.partial(self.reader.lookup, ids, timeout), reports=False)
+        return self._recovering(functools.partial(self.reader.lookup, ids, timeout), None)
 
     def export(self, name: str) -> NDArray[Any]:
         def export() -> NDArray[Any]:
@@ -258,22 +276,25 @@ class ShardStore(AbstractStore):
             if not checkpoint.has_checkpoint(folder):
                 self.save(folder)
             self._has_checkpoint = True
-        try:
-            record = self._recovering(
-                functools.partial(self._target.update, num_required, timeout, optimizers, self._settings.max_norm)
-            )
-        except BaseException as error:
-            if not isinstance(error, GradQuorumError):  # as after Ctrl-C, when the shards make the update all the same
+
+        def update() -> Update:
+            try:
+                record = self._target.update(num_required, timeout, optimizers, self._settings.max_norm)
+            except (DeadlineExceededError, ParametersLostError):
+                raise
+            except BaseException:  # as after Ctrl-C, the shards may have made it all the same
                 self.saved_in.clear()
-            raise
-        self.saved_in.clear()
+                raise
+            self.saved_in.clear()
+            return record
+
+        record = self._recovering(update, "update")
         self.reader.last_step = record.step + 1
         return record
 
     def assign(self, name: str, ids: NDArray[np.int64] | None, rows: NDArray[Any]) -> None:
         def assign() -> None:
-            with HeldSignals() as signals, self._paused():
-                signals.hold()
+            with self._paused():
                 self.saved_in.clear()
                 self._assign(name, ids, rows)
 
@@ -291,8 +312,7 @@ class ShardStore(AbstractStore):
 
     def save(self, folder: str) -> None:
         def save() -> None:
-            with HeldSignals() as signals, self._paused():
-                signals.hold()  # a handler that saves would wait for this save's lock on the folder
+            with self._paused():
                 checkpoint.save(folder, functools.partial(self._write, folder))
                 self.saved_in.add(folder)
 
@@ -308,7 +328,7 @@ class ShardStore(AbstractStore):
         except FileNotFoundError as error:
             raise OSError(errno.ENOENT, "expected a folder that the chief and all shards reach", folder) from error
         if len(set(versions)) > 1:
-            raise parameters_lost()
+            raise parameters_lost()  # an update came between, after the coordinator's restart; the save is made again
         tables = {}
         for name in self._settings.tables:
             shares = [saved[name] for saved in each if name in saved]
@@ -317,11 +337,10 @@ class ShardStore(AbstractStore):
 
     def restore(self, folder: str) -> None:
         def restore() -> None:
-            with HeldSignals() as signals, self._paused():
+            with self._paused():
                 self._target.control(BindParameters())  # raises if the group is closed
-                signals.hold()
                 self._load(folder)
-                self._rolled_back_to = None
+                self._unreported = {}
 
         _again(restore)
 

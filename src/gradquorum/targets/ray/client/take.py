@@ -12,7 +12,7 @@ import contextlib
 import functools
 import threading
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from gradquorum.core.errors import DeadlineExceededError, GradQuorumError, ResourceExhaustedError, UnavailableError
 from gradquorum.core.host.control import GetWaitStats
@@ -23,7 +23,7 @@ from gradquorum.tables.optimizers import RowOptimizer
 from gradquorum.targets.futures import LongWait, TakeFuture, log_waiting, outcome_of, try_to_resolve
 from gradquorum.targets.ray.client.session import Client, timeouts
 from gradquorum.targets.ray.protocol.messages import Detached, Void
-from gradquorum.targets.ray.protocol.parameters import UpdateRequest
+from gradquorum.targets.ray.protocol.parameters import RatesWanted, UpdateRequest
 from gradquorum.targets.ray.protocol.sharding import dense_shard, join_results, owned_copy
 from gradquorum.targets.store import Update
 
@@ -124,17 +124,24 @@ class Taker:
             request = UpdateRequest(num_required, next(left), max_norm, rates, step)
             return client.submit(client.coordinator.update, client.token, seen, self._number, take, request)
 
+        is_waiting = True
         try:
-            while type(answer := client.call_with_retry(call)) is not Update:
-                if answer is None:  # its round was from before a load
-                    take = client.new_number()
-                else:
+            while True:
+                try:
+                    answer = client.call_with_retry(call)
+                except DeadlineExceededError:
+                    is_waiting = False  # so there is nothing to give back
+                    raise
+                if type(answer) is RatesWanted:
                     step = answer.step
                     rates = tuple([optimizer.learning_rate(step) for optimizer in optimizers])
+                elif answer is None:  # its round was from before a load
+                    take = client.new_number()
+                else:
+                    return cast(Update, answer)
                 continue  # as in `take`
-            return answer
-        except BaseException as error:
-            if rates is None or not isinstance(error, DeadlineExceededError):  # else nothing is left of the take
+        except BaseException:
+            if is_waiting:
                 self._to_give_back[take] = None
                 self._give_back(take)
             raise

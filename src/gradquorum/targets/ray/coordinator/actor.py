@@ -383,13 +383,13 @@ class Coordinator:
         session = self._sessions.get(token)
         return self.recovery.void() if session is None else await self._updates.pause(session, pause)
 
-    @_rpc
-    async def resume_updates(self, token: bytes, incarnation: int, pause: int) -> Void | None:
+    async def resume_updates(self, token: bytes, incarnation: int, pause: int) -> Any:
+        """Does not wait until the round is ready: the pause must end even if a shard takes long to come back."""
         session = self._sessions.get(token)
-        if session is None:
-            return self.recovery.void()
-        await self._updates.resume(session, pause)
-        return None
+        try:
+            return self.recovery.void() if session is None else await self._updates.resume(session, pause)
+        except GradQuorumError as error:
+            return Failure(error)
 
     # Control
 

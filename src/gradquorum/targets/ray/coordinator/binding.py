@@ -36,7 +36,7 @@ class Binding:
         """Take note of what each shard holds. One that was restarted knows nothing."""
         before, first = self.status, statuses[0]
         if any(status.is_bound for status in statuses):
-            is_whole = all(status.version == first.version for status in statuses)
+            is_whole = first.version is not None and all(status.version == first.version for status in statuses)
             is_recoverable = any(status.is_recoverable for status in statuses)
             self.status = first if is_whole else TableStatus(is_bound=True, is_recoverable=is_recoverable)
         elif before.is_bound and not any(status.is_closed for status in statuses):

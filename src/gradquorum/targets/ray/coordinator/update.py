@@ -165,16 +165,15 @@ class UpdateHandler:
             self._paused_by = session.token, number
         return self._binding.status if await self._survey() else self._recovery.void()
 
-    async def resume(self, session: Session, number: int) -> None:
-        """Follow what a maker has done to the tables, and let updates go on."""
+    async def resume(self, session: Session, number: int) -> Void | None:
+        """Follow what a maker has done to the tables, and let updates go on. After `Void` only the latter is done."""
         session.cancelled.append(number)  # its `pause` may still be waiting, or on its way
         if self._paused_by == (session.token, number):
             self._paused_by = None
-        else:  # a coordinator that is no more has paused them
+        else:  # this is a retry, or the pause was cancelled, or the coordinator has been restarted since
             await self._turn.acquire()
         try:
-            if not await self._survey():
-                await self._recovery.ready()  # the next incarnation asks the shards, too
+            return None if await self._survey() else self._recovery.void()
         finally:
             self._turn.release()
 
@@ -188,7 +187,7 @@ class UpdateHandler:
         recovery, binding = self._recovery, self._binding
         if recovery.is_beginning:
             return False
-        if recovery.keeper.closed:
+        if recovery.is_lost or recovery.keeper.closed:
             return True
         statuses = await self._ask_shards(lambda shard: shard.on_tables.remote(ShardTables.get_status))
         if statuses is None:
