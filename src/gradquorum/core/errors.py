@@ -142,6 +142,7 @@ class UnavailableError(GradQuorumError, ConnectionError):
     """
 
     _numbers = ("outcome_known", "live", "needed", "left")
+    step: int | None = None
 
     def __init__(
         self,
@@ -153,7 +154,6 @@ class UnavailableError(GradQuorumError, ConnectionError):
         left: tuple[int | str, ...] = (),
         resend: tuple[tuple[int | str, int], ...] = (),
         num_lost: int = 0,
-        step: int | None = None,
     ) -> None:
         super().__init__(message)
         self.outcome_known = outcome_known
@@ -162,7 +162,6 @@ class UnavailableError(GradQuorumError, ConnectionError):
         self.left = left
         self.resend = resend
         self.num_lost = num_lost
-        self.step = step
 
 
 class GradientsLostError(UnavailableError):
@@ -176,8 +175,8 @@ class ParametersLostError(UnavailableError):
 def parameters_lost() -> ParametersLostError:
     """Return the error of a call on tables that are not whole."""
     return ParametersLostError(
-        "the parameters are lost: a shard has died, or an update or a load was cut off; load a checkpoint, or begin "
-        "anew with another group. Parameters with checkpoint= go back to theirs by themselves while their group is open"
+        "the parameters are lost: a shard has died, or an update or a load was cut off; load a checkpoint, into new "
+        "Parameters if their group is closed. While it is open, those with checkpoint= do so by themselves"
     )
 
 

@@ -91,7 +91,8 @@ class AbstractStore(ABC):
 def check_fit(needed: int, available: int, total: int | None = None) -> None:
     """Refuse tables that need more bytes than a machine has left; `total` is their size on all, if there are more."""
     if needed > available:
-        where, cure = ("", "") if total is None else (f" on one machine, of {total} in all", "more machines, ")
+        where = "" if total in (None, needed) else f" on one machine, of {total} on all"
+        cure = "" if total is None else "shards on more machines, "
         raise ResourceExhaustedError(
             f"Parameters: expected tables that fit into the {available} bytes of memory left, got {needed} bytes with "
             f"the optimizer's state{where}; take {cure}fewer rows, or RowWiseAdagrad, whose state is small",

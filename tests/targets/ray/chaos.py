@@ -106,12 +106,31 @@ def make_cluster():
     return Cluster(initialize_head=True, head_node_args=head)
 
 
-class Chaos:
-    def __init__(self, seed):
-        self.rng = np.random.default_rng(seed)
+class Raylets:
+    """A head and two nodes with room for one shard each, to which this process connects."""
+
+    def __init__(self):
         self.cluster = patiently(make_cluster)
         self.nodes = [self.add_node() for _ in range(2)]
         ray.init(address=self.cluster.address, log_to_driver=False)
+
+    def add_node(self):
+        options = {"num_cpus": 1, "resources": {"shard": 1}, "object_store_memory": 128 << 20}
+        return patiently(lambda: self.cluster.add_node(**options))
+
+    def replace_node(self, which):
+        self.cluster.remove_node(self.nodes.pop(which), allow_graceful=False)
+        self.nodes.append(self.add_node())
+
+    def end(self):
+        ray.shutdown()
+        self.cluster.shutdown()
+
+
+class Chaos:
+    def __init__(self, seed):
+        self.rng = np.random.default_rng(seed)
+        self.raylets = Raylets()
         self.acc = gq.SparseConditionalAccumulator("int64", (None, 1), "chaos", reduction_type="SUM", target=SHARDS)
         here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
         self.board = Board.options(scheduling_strategy=here).remote()  # on the head, which is not killed
@@ -121,10 +140,6 @@ class Chaos:
         self.voids = 0
         for worker in range(NUM_WORKERS):
             self.start(worker)
-
-    def add_node(self):
-        options = {"num_cpus": 1, "resources": {"shard": 1}, "object_store_memory": 128 << 20}
-        return patiently(lambda: self.cluster.add_node(**options))
 
     def start(self, worker):
         actor = Worker.remote()
@@ -161,9 +176,7 @@ class Chaos:
         elif kind == "coordinator":
             ray.kill(client.coordinator, no_restart=False)
         else:
-            node = self.nodes.pop(int(self.rng.integers(2)))
-            self.cluster.remove_node(node, allow_graceful=False)
-            self.nodes.append(self.add_node())
+            self.raylets.replace_node(int(self.rng.integers(2)))
             self.revive()
 
     def revive(self):
@@ -212,10 +225,6 @@ class Chaos:
             f"{len(receipts)} gradients, {sum(named.values())} named as lost, {self.voids} takes ended by a void round"
         )
 
-    def end(self):
-        ray.shutdown()
-        self.cluster.shutdown()
-
 
 def main():
     parser = argparse.ArgumentParser()
@@ -227,7 +236,7 @@ def main():
         try:
             chaos.run(arguments.kills)
         finally:
-            chaos.end()
+            chaos.raylets.end()
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ import ray
 import gradquorum as gq
 from gradquorum.targets.ray.local_cluster import confined
 from tests.tables import training
-from tests.targets.ray.chaos import SHARDS, WAIT_SECONDS, make_cluster, patiently
+from tests.targets.ray.chaos import SHARDS, WAIT_SECONDS, Raylets
 
 KINDS = ("worker", "chief", "coordinator", "shard", "node")
 NUM_WORKERS = 2
@@ -79,16 +79,10 @@ class Worker:
 class Chaos:
     def __init__(self, seed, folder):
         self.rng, self.options = np.random.default_rng(seed), (folder, seed % 2 == 1)
-        self.cluster = patiently(make_cluster)
-        self.nodes = [self.add_node() for _ in range(2)]
-        ray.init(address=self.cluster.address, log_to_driver=False)
+        self.raylets = Raylets()
         self.group, self.chief = make_group(SHARDS), Chief.remote(*self.options)
         self.params = ray.get(self.chief.handle.remote())  # it outlives that chief
         self.workers = [self.start_worker(index) for index in range(NUM_WORKERS)]
-
-    def add_node(self):
-        options = {"num_cpus": 1, "resources": {"shard": 1}, "object_store_memory": 128 << 20}
-        return patiently(lambda: self.cluster.add_node(**options))
 
     def start_worker(self, index):
         actor = Worker.remote()
@@ -97,8 +91,7 @@ class Chaos:
     def kill(self, kind):
         client, which = self.group._target.client, int(self.rng.integers(2))
         if kind == "node":
-            self.cluster.remove_node(self.nodes.pop(which), allow_graceful=False)
-            self.nodes.append(self.add_node())
+            self.raylets.replace_node(which)
         elif kind in ("coordinator", "shard"):
             ray.kill(client.coordinator if kind == "coordinator" else client.shards[which], no_restart=False)
         else:
@@ -149,8 +142,7 @@ def main():
         try:
             chaos.run(arguments.kills)
         finally:
-            ray.shutdown()
-            chaos.cluster.shutdown()
+            chaos.raylets.end()
 
 
 if __name__ == "__main__":

@@ -79,4 +79,5 @@ def test_nothing_else_starts_a_cluster():
     starts = re.compile(r"^\s*(\w+ = )?ray\.init\(|cluster_utils", re.MULTILINE)
     found = {file.name for file in files if starts.search(file.read_text()) and file != Path(__file__)}
     # `chaos.py` starts its nodes inside `confined`; `cluster.py` connects a user's program that has not done so itself.
-    assert found == {"local_cluster.py", "chaos.py", "cluster.py"}
+    # `status.py` gives an address, with which Ray only joins.
+    assert found == {"local_cluster.py", "chaos.py", "cluster.py", "status.py"}

@@ -190,11 +190,12 @@ class ShardStore(AbstractStore):
             step = self._unreported.pop(kind, None)
             self._unreported.pop("other", None)
         if step is not None:
-            raise UnavailableError(
+            error = UnavailableError(
                 f"a shard has lost its parameters, and all have gone back to the checkpoint of step {step}; call "
-                "again, and the training goes on from there",
-                step=step,
+                "again, and the training goes on from there"
             )
+            error.step = step
+            raise error
 
     # Making and closing
 
