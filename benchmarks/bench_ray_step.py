@@ -25,7 +25,7 @@ ROWS = {
     STRAGGLERS: {name_of(3, 3, 1): ", all three", name_of(2, 3, 1): ", two of three"},
 }
 """For each comparison, the systems in the summary and the endings of their rows' names."""
-TABLE_SIZES = (1_000_000, 4_000_000)
+TABLE_SIZES = (1_000_000, 3_000_000)
 
 
 def run(options: Options) -> Report:
@@ -34,7 +34,7 @@ def run(options: Options) -> Report:
         report.text.append("left out: it needs Linux, Ray and PyTorch; make bench RIVALS=1 installs them\n")
         return report
     for title, arguments in ARGUMENTS.items():
-        systems = compare(*arguments, f"--blocks={1 if options.quick else 7}")
+        systems = compare(*arguments, f"--blocks={1 if options.quick else 5}")
         report.data[title] = {name: medians(blocks) for name, blocks in systems.items()}
         report.text += [f"{title}:\n", phases_table(systems)]
         report.figures += step_figures(title, systems)
