@@ -16,7 +16,7 @@ from gradquorum.ray import Target
 from gradquorum.targets.ray.client import calls, reader
 from gradquorum.targets.ray.cluster import find_actor
 from gradquorum.targets.ray.coordinator.binding import Binding
-from gradquorum.targets.ray.protocol.parameters import TableStatus
+from gradquorum.targets.ray.protocol.parameters import TableStatus, Version
 from tests.support import TIMEOUT, look_into, wait_for_waiters, wait_until
 from tests.tables import test_checkpoints, training
 
@@ -241,6 +241,13 @@ def test_parameters_that_are_lost_stay_so_when_another_shard_is_restarted(restar
     assert binding.is_lost and binding.status.is_recoverable
 
 
+def test_update_is_not_reported_as_made_if_all_shards_have_died():
+    binding = Binding()
+    binding.learn([TableStatus(is_bound=True, version=Version(b"", 1, True), last_update=((b"", 0), None))])
+    binding.learn([TableStatus()])
+    assert binding.is_lost and binding.status.last_update is None
+
+
 # With actors of their own
 
 
@@ -309,6 +316,8 @@ def test_dead_shard_takes_all_back_to_the_checkpoint_or_every_call_says_so(
             lambda: handle.lookup({"emb": [0]}),
             lambda: handle.lookup({"emb": [1]}),
             lambda: gq.Parameters(group, SGD()),
+            lambda: group.apply(ONES, 3),
+            lambda: group.wait_published(100),
         ):
             with pytest.raises(gq.UnavailableError, match="the parameters are lost"):
                 call()

@@ -93,6 +93,7 @@ class ApplyHandler:
         try:
             if number in session.cancelled:
                 raise CancelledError("apply was cancelled")
+            recovery.binding.check_not_lost()
             if options.worker is not None:
                 self._leases.join(session, options.worker)
             if self._may_wait:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from gradquorum.core.errors import parameters_lost
 from gradquorum.core.rounds.round import Round
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.targets.ray.coordinator.committed import CommittedState
@@ -32,6 +33,11 @@ class Binding:
         """Whether the round has parameters, and they are not whole."""
         return self.status.is_bound and self.status.version is None
 
+    def check_not_lost(self) -> None:
+        """Tell a worker if no update can come any more."""
+        if self.is_lost and not self.status.is_recoverable:
+            raise parameters_lost()
+
     def learn(self, statuses: Sequence[TableStatus]) -> None:
         """Take note of what each shard holds. One that was restarted knows nothing."""
         before, first = self.status, statuses[0]
@@ -40,7 +46,7 @@ class Binding:
             is_recoverable = any(status.is_recoverable for status in statuses)
             self.status = first if is_whole else TableStatus(is_bound=True, is_recoverable=is_recoverable)
         elif before.is_bound and not any(status.is_closed for status in statuses):
-            self.status = before._replace(version=None)
+            self.status = before._replace(version=None, last_update=None)
         else:
             self.status = TableStatus()
         if (version := self.status.version) is not None:

@@ -41,6 +41,7 @@ class ControlHandler:
 
     async def wait_published(self, handle: Handle, step: int, timeout: float | None) -> Published | Void:
         recovery, incarnation = self._recovery, self._recovery.incarnation
+        recovery.binding.check_not_lost()
         try:
             published = await recovery.host.round.publication.wait_async(handle, step, Deadline(timeout))
         except GradQuorumError:
