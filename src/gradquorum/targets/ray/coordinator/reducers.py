@@ -257,7 +257,9 @@ class RemoteCompactor(Compactor):
         """Set without a lock: at worst a second thread finds nothing to do."""
 
     def compact_large(self, round_: Round) -> None:
-        if not self._is_compacting:
+        # A log of n gradients is at most n times as large as its distinct rows. And for one gradient, which is never
+        # compacted, the thread would look again and again.
+        if not self._is_compacting and round_.wait_stats().have > self._growth:
             self._is_compacting = True
             self._threads.submit(self._try_to_compact, round_)
 
