@@ -34,9 +34,9 @@ class Load(NamedTuple):
         workers, shards = self.num_workers, self.num_shards
         return {
             "worker": 2 * shards + 2,  # lookup and put; offer and wait_published
-            "shard": 2 * workers + 2,  # lookup and put; update and free
-            "coordinator": 2 * workers + 2 * shards + 2,
-            "chief": 2,  # update and control
+            "shard": 2 * workers + 1,  # lookup and put; update
+            "coordinator": 2 * workers + shards + 1,
+            "chief": 1,  # update
         }
 
     def row_bytes(self) -> dict[str, float]:

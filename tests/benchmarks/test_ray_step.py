@@ -31,9 +31,9 @@ def test_model_counts_calls_and_bytes_of_each_stage():
     assert scaling.stages(Load(100, 4, 1e6), COSTS, gigabits=8) == pytest.approx(
         {
             "worker": 10 * 3e-4 + 2e6 * 2e-9,
-            "shard": 202 * 5e-4 + 50e6 * 1e-9,
-            "coordinator": 210 * 4e-4,
-            "chief": 2 * 6e-4,
+            "shard": 201 * 5e-4 + 50e6 * 1e-9,
+            "coordinator": 205 * 4e-4,
+            "chief": 6e-4,
             "network": (50e6 + 80_000) / 1e9,
         }
     )

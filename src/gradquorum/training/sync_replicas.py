@@ -20,9 +20,10 @@ from gradquorum.core.errors import (
     ParametersClosedError,
     UnavailableError,
 )
-from gradquorum.core.host.control import LastSequences, NumAccepted
+from gradquorum.core.host.control import GetRecording, NumAccepted
 from gradquorum.core.inputs.arguments import check_count, check_timeout
 from gradquorum.core.inputs.arrays import as_integer
+from gradquorum.core.rounds.stats import heard_since_publication
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.system.locks import new_lock, try_acquire
 from gradquorum.targets.futures import LongWait
@@ -152,11 +153,6 @@ class SyncReplicas:
         self._running = new_lock()
         self._failures: list[tuple[int, Exception]] = []
         """Failures of workers in this process, oldest first. Appended to by any thread."""
-        self._heard: list[int] = []
-        """For each worker the last sequence judged before `_heard_step` was published. Guarded by _running."""
-        self._heard_step = 0
-        self._updated_step = 0
-        """The step that the last update of `Parameters` has published. Guarded by _running."""
         self._has_backups = False
         self._backups_checked_at = 0.0
         """Monotonic time of the last check for backup workers. Guarded by _running, like `_has_backups`."""
@@ -165,15 +161,14 @@ class SyncReplicas:
 
         Guarded by _running.
         """
-        if self._update is not None:
-            self._heard, self._heard_step = self._last_sequences(), group.global_step
-            if (num_found := target_of(group).num_workers_found) and not self._has_shards:
-                _logger.warning(
-                    "%d workers were here before this chief's group was opened. If they are those of a chief that was "
-                    "killed, they train on its parameters: end its round by attach(shared_name, "
-                    "target).close(for_all=True), and begin anew",
-                    num_found,
-                )
+        num_found = 0 if self._update is None or self._has_shards else target_of(group).num_workers_found
+        if num_found:
+            _logger.warning(
+                "%d workers were here before this chief's group was opened. If they are those of a chief that was "
+                "killed, they train on its parameters: end its round by attach(shared_name, "
+                "target).close(for_all=True), and begin anew",
+                num_found,
+            )
 
     # Workers
 
@@ -278,8 +273,6 @@ class SyncReplicas:
                         break
                 if isinstance(update, Parameters):
                     made += 1
-                    with _until_closed():
-                        self._heard, self._heard_step = self._last_sequences(), self._updated_step
                     continue
                 assert self._taken is not None
                 gradient, step = self._taken
@@ -288,7 +281,6 @@ class SyncReplicas:
                 made += 1
                 del gradient  # so that the next round can reuse its memory
                 with _until_closed():
-                    self._heard, self._heard_step = self._last_sequences(), step + 1
                     self._group.publish(step + 1)
         except _Closed:
             pass
@@ -299,7 +291,7 @@ class SyncReplicas:
         """Take a round. `Parameters` apply it and publish the step in the same call; for others `_taken` keeps it."""
         if isinstance(update, Parameters):
             try:
-                self._updated_step = update.update(num_required, timeout=timeout).step + 1
+                update.update(num_required, timeout=timeout)
             except ParametersClosedError:
                 if self._group.closed:
                     raise
@@ -358,10 +350,10 @@ class SyncReplicas:
     def _deadline_error(self, error: DeadlineExceededError, how_long: str) -> DeadlineExceededError:
         """Return a timeout error that names the missing workers."""
         with _until_closed():
-            now = self._last_sequences()
-            before = self._heard if error.step == self._heard_step else now  # the step may have been set
-            here = [target_of(self._group).control(NumAccepted(worker)) for worker in range(self._num_workers)]
-        missing = tuple(w for w in range(self._num_workers) if not here[w] and now[w] <= before[w])
+            target = target_of(self._group)
+            heard = heard_since_publication(target.control(GetRecording()))
+            silent = [worker for worker in range(self._num_workers) if worker not in heard]
+            missing = tuple(worker for worker in silent if not target.control(NumAccepted(worker)))
         names = ", ".join(map(str, missing)) or "nobody"
         return DeadlineExceededError(
             f"run: have {error.have}, need {error.need} ({self._declared!r} of {self._num_workers}) at step "
@@ -373,9 +365,6 @@ class SyncReplicas:
             num_stale=error.num_stale,
             missing=missing,
         )
-
-    def _last_sequences(self) -> list[int]:
-        return target_of(self._group).control(LastSequences(self._num_workers))
 
     def _raise_failure(self) -> None:
         """Raise the oldest failure of a worker, once."""

@@ -111,6 +111,17 @@ def test_step_of_a_worker_and_of_the_chief_makes_no_other_calls_than_these(group
         params.update(1)
         assert worker.begin() == 1
         assert made == {"lookup": 2, "put": 2, "offer": 1, "update": 1, "wait_published": 1}
+        assert [look_into(shard, lambda self: len(self._held)) for shard in group._target.client.shards] == [0, 0]
+
+
+def test_one_large_gradient_leaves_the_coordinator_idle(pooled):
+    with gq.SparseConditionalAccumulator("float32", (None, 64), target="ray") as acc:
+        coordinator = acc._target.client.coordinator
+        look_into(
+            coordinator, lambda self: setattr(self._threads, "submit", lambda *call: setattr(self, "was_busy", 1))
+        )
+        acc.apply_grad(np.arange(8192), np.ones((8192, 64), np.float32))
+        assert not look_into(coordinator, lambda self: vars(self).pop("was_busy", None))
 
 
 def test_update_that_ctrl_c_interrupts_is_made_whole_and_close_saves_it(group, tmp_path, monkeypatch):

@@ -92,15 +92,6 @@ class LastSequence(Operation[int], frozen=True):
         return round_.last_sequence(handle, self.worker)
 
 
-class LastSequences(Operation[list[int]], frozen=True):
-    """`LastSequence` of the workers from 0 to below a number, in one call."""
-
-    num_workers: Annotated[int, Meta(ge=0, le=1 << 20)]
-
-    def run(self, round_: Round, handle: Handle) -> list[int]:
-        return [round_.last_sequence(handle, worker) for worker in range(self.num_workers)]
-
-
 class GlobalStep(Operation[int], frozen=True):
     """The round's step."""
 

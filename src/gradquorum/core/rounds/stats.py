@@ -148,6 +148,12 @@ def last_activity(recording: Recording) -> float:
     return max((worker.events[-1][1] for worker in recording.workers if worker.events), default=0.0)
 
 
+def heard_since_publication(recording: Recording) -> set[int | str]:
+    """Return the workers that have sent a gradient, whatever became of it, since the latest step began."""
+    began = max(recording.starts)
+    return {from_worker(one.name) for one in recording.workers if one.events and one.events[-1][1] >= began}
+
+
 def summarize(recording: Recording) -> Stats:
     """Return the statistics of a recording."""
     starts, until = sorted(recording.starts), last_activity(recording)

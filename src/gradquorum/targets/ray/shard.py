@@ -115,8 +115,8 @@ class Shard:
     async def lookup(self, ids: Wanted, stamp: Stamp, timeout: float | None, waits_for_maker: bool) -> Any:
         return await self.on_tables(ShardTables.lookup, ids, stamp, timeout, waits_for_maker)
 
-    async def update(self, order: Order) -> Failure | Void | None:
-        """Merge a round and step the tables by it, without letting any other call in between."""
+    async def update(self, order: Order, freed: Sequence[Key]) -> Failure | Void | None:
+        """Merge a round, step the tables by it and free rows, without letting any other call in between."""
         if order.stamp[0] != self._incarnation:
             return Void("a shard was restarted")
         if order.recorded is not None:
@@ -125,6 +125,8 @@ class Shard:
             self._tables.update(order, self._merged(self._logs(order.plans)))
         except (GradQuorumError, MemoryError) as error:
             return _failure(error)
+        finally:
+            await self.free(freed)
         return None
 
     async def norm(self, incarnation: int, plans: Sequence[Plan]) -> Any:

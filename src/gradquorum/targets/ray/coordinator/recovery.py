@@ -8,7 +8,7 @@ import functools
 import itertools
 import logging
 import time
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
 from typing import Any
 
@@ -75,6 +75,7 @@ class Recovery:
         """By shard, the keys to free once its current `free` call has returned."""
         self._freeing: set[int] = set()
         """The shards with a `free` call under way."""
+        self._is_updating = False
         self.reason = "the coordinator was restarted"
         """Why the incarnation before this one ended."""
         self._must_begin_again = False
@@ -365,16 +366,32 @@ class Recovery:
 
     def flush(self) -> None:
         """Tell the shards which keys nobody refers to any more."""
-        if self.is_beginning or self.is_lost:
+        if self.is_beginning or self.is_lost or self._is_updating:
             return
+        self._collect(self._unneeded)
+        for shard in set(self._unneeded) - self._freeing:
+            self._freeing.add(shard)
+            self._spawn(self._free(shard, self._actors[shard].free.remote(self._unneeded.pop(shard))))
+
+    @contextlib.contextmanager
+    def updating(self) -> Iterator[dict[int, list[Key]]]:
+        """Yield the keys that an update is to free when it is done, by shard. No other call frees any meanwhile.
+
+        That saves a call, and none can overtake the update and free rows that it needs.
+        """
+        self._is_updating = True
+        try:
+            yield self._collect({})
+        finally:
+            self._is_updating = False
+
+    def _collect(self, by_shard: dict[int, list[Key]]) -> dict[int, list[Key]]:
         freed = self.shards.freed
         while freed:
             key, shards = freed.popleft()
             for shard in shards:
-                self._unneeded.setdefault(shard, []).append(key)
-        for shard in set(self._unneeded) - self._freeing:
-            self._freeing.add(shard)
-            self._spawn(self._free(shard, self._actors[shard].free.remote(self._unneeded.pop(shard))))
+                by_shard.setdefault(shard, []).append(key)
+        return by_shard
 
     async def _free(self, shard: int, call: Any) -> None:
         """Wait for a shard's `free` call, then send the keys that have gathered meanwhile as one batch."""

@@ -81,14 +81,14 @@ class UpdateHandler:
         self._check_shapes(plans)
         if max_norm is not None:
             incarnation = recovery.incarnation
-            norms = await self._ask_shards(lambda shard: shard.norm.remote(incarnation, plans))
+            norms = await self._ask_shards(lambda _, shard: shard.norm.remote(incarnation, plans))
             if norms is None:
                 return recovery.void()
             factor = Norm.of(norms).factor(max_norm)
-        # The batch keeps its rows on the shards for as long as it is referred to here.
         batch = None if session.ended.is_set() else self._takes.commit(session, number, final=True)
         if batch is None or batch.serial < self._binding.first_serial:
             return None
+        del batch  # so that the order frees its rows, too
         record = Update(detached.step, detached.num_gradients, detached.workers)
         is_made = await self._order(detached.step + 1, plans, rates, factor, (key, record))
         return record if is_made else recovery.void()
@@ -118,8 +118,9 @@ class UpdateHandler:
             recorded, deliveries = committed.record()
         order = Order(binding.stamp, step, plans, rates, factor, update, recorded)
         try:
-            if await self._ask_shards(lambda shard: shard.update.remote(order)) is None:
-                return False
+            with recovery.updating() as freed:
+                if await self._ask_shards(lambda i, shard: shard.update.remote(order, freed.get(i, []))) is None:
+                    return False
         except Exception as error:
             _logger.warning("a shard has failed in the middle of an update: %s", error)
             await self._survey()
@@ -129,8 +130,8 @@ class UpdateHandler:
             committed.mark_recorded(deliveries)
         return True
 
-    async def _ask_shards(self, call: Callable[[Any], Any]) -> list[Any] | None:
-        """Make a call to each shard and return the answers; None if the incarnation has ended.
+    async def _ask_shards(self, call: Callable[[int, Any], Any]) -> list[Any] | None:
+        """Make a call to each shard, given its number and actor, and return the answers; None after a rollback.
 
         Raises:
             GradQuorumError: what one of them answered.
@@ -139,7 +140,7 @@ class UpdateHandler:
 
         recovery, incarnation = self._recovery, self._recovery.incarnation
         answers = []
-        for pending in [call(shard) for shard in recovery.shards.actors]:
+        for pending in [call(*shard) for shard in enumerate(recovery.shards.actors)]:
             try:
                 answers.append(await pending)
             except RayActorError as error:
@@ -189,13 +190,13 @@ class UpdateHandler:
             return False
         if recovery.is_lost or recovery.keeper.closed:
             return True
-        statuses = await self._ask_shards(lambda shard: shard.on_tables.remote(ShardTables.get_status))
+        statuses = await self._ask_shards(lambda _, shard: shard.on_tables.remote(ShardTables.get_status))
         if statuses is None:
             return False
         binding.learn(statuses)
         if binding.is_lost:
             arguments = ShardTables.lose, binding.status.is_recoverable
-            return await self._ask_shards(lambda shard: shard.on_tables.remote(*arguments)) is not None
+            return await self._ask_shards(lambda _, shard: shard.on_tables.remote(*arguments)) is not None
         if not recovery.keeper.closed and binding.align(recovery.host.round, recovery.keeper, recovery.committed):
             return await recovery.record()
         return True
