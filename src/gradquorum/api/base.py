@@ -573,7 +573,7 @@ class AbstractAccumulator(ABC, Generic[R]):
 
     def _take(self, num_required: Any, timeout: float | None, exact: bool) -> R:
         number = self._check_take(num_required, exact)
-        return self._target.take(number, check_timeout(timeout), exact, self._build)
+        return self._target.take(number, None if timeout is None else check_timeout(timeout), exact, self._build)
 
     def _take_with_step(self, num_required: int, timeout: float | None) -> tuple[R, int]:
         """Take a round, and return it with its step, which a dense result does not carry."""

@@ -139,9 +139,9 @@ class LocalTarget(AbstractTarget):
     # what the ticket held. Nothing is called between `deliver` and `return`.
 
     def take(self, num_required: int, timeout: float | None, exact: bool, build: Callable[[Merged], T]) -> T:
-        host = self._checked_host()
-        round_ = host.round
-        _reclaim(host)
+        host, round_ = self._host, self._host.round
+        if self._made_at_fork != _num_forks or host.coroutines:  # rare, and a small take would notice two calls
+            _reclaim(self._checked_host())
         ticket = Ticket(self._handle, num_required=num_required, exact=exact)
         try:
             round_.enqueue(ticket)
@@ -285,8 +285,6 @@ def _wait(round_: Round, ticket: Ticket, deadline: Deadline) -> None:
 
 def _reclaim(host: RoundHost) -> None:
     """Roll back the takes of coroutines whose event loop was closed while they waited."""
-    if not host.coroutines:
-        return
     for job in tuple(host.coroutines):
         ticket = job.ticket  # once: another thread may be at the same
         if ticket is not None and job.is_orphan():

@@ -184,7 +184,8 @@ class RoundHost:
         except RowShapeConflict:
             return None
         del block, contribution
-        self._compactor.look(self.round)
+        if self.round.log_bytes > self.round.compact_above_bytes:  # as `look` does, without the cost of a call
+            self._compactor.look(self.round)
         return receipt
 
     def _offer(
