@@ -156,10 +156,15 @@ def test_signal_between_two_tables_is_handled_after_the_step_is_published(group,
 def test_step_allocates_nothing_of_the_size_of_the_table(make):
     group = make.group({"emb": gq.SparseSpec("float32", (1 << 20, 8))})
     params = gq.Parameters(group, SparseAdam(), max_norm=1.0)
+
+    def step():
+        group.apply({"emb": ([5, 1 << 19], params.lookup({"emb": [5, 1 << 19]})["emb"] + 1)}, local_step=None)
+        params.update(1)
+
+    step()  # the first imports modules
     tracemalloc.start()
     try:
-        group.apply({"emb": ([5, 1 << 19], params.lookup({"emb": [5, 1 << 19]})["emb"] + 1)})
-        params.update(1)
+        step()
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
