@@ -189,14 +189,14 @@ class ConsistentTable:
 
     Threads:
         Any, in any process. Writes wait for one another, in no particular order. So does a read that they have
-        overtaken several times: else one of a large table might never end.
-
-    Version v is in buffer v % 2 until v + 2 is begun. Two words precede the buffers: the published version, and the one
-    begun last. A reader copies from the published buffer, and again if the version after the next has been begun
-    meanwhile; after some such reads it keeps writers out. A writer that dies leaves an unpublished buffer.
-
-    Guarded by `MemoryFile.exclusively`, for writers: the word of the begun version, the unpublished buffer, `_last`.
+        overtaken several times: else one of a large table might never end. A writer that dies publishes nothing.
     """
+
+    # Version v is in buffer v % 2 until v + 2 is begun. Two words precede the buffers: the published version, and the
+    # one begun last. A reader copies from the published buffer, and again if the version after the next has been begun
+    # meanwhile; after some such reads it keeps writers out. A writer that dies leaves an unpublished buffer.
+    #
+    # Guarded by `MemoryFile.exclusively`, for writers: the word of the begun version, the unpublished buffer, `_last`.
 
     __slots__ = ("_begun", "_buffers", "_last", "_layout", "_memory", "_published")
 

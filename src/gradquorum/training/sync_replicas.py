@@ -59,7 +59,7 @@ class SyncReplicas:
     round goes straight on to the next one. One that leaves, normally or by an exception, is no longer waited for. No
     order of events leaves a worker without a next step.
 
-    The same code serves threads and processes. A `SyncReplicas` on a server's group can be pickled; in the other
+    The same code serves threads and processes. With a group on a server or on Ray it can be pickled; in the other
     process it has `worker`, but not `run`. A process that got the group by `attach` makes its own with ``update=None``.
     Call `worker` in the worker's own process, and with each number in one process at a time: else many gradients are
     dropped, and the second process logs a warning.
@@ -76,7 +76,7 @@ class SyncReplicas:
         num_workers: M. Workers are numbered from 0 to M - 1.
         update: what to do with a merged gradient:
 
-            * `Parameters` of this group: the fastest way. Each round is one call of their `update`.
+            * `Parameters` of this group. Each round is one call of their `update`.
             * a function ``update(gradient)`` or ``update(gradient, step)``. The gradient is what a take of `group`
               returns. A second argument that is required or named ``step`` gets the step of the parameters on which it
               was computed.
