@@ -156,14 +156,18 @@ def test_gradient_of_dense_layers_that_were_not_looked_up_is_refused():
     model, ids = small(), tensor([1, 2])
     group, params = gqt.make_parameters(model, SGD)
     replica = gqt.make_replica(model, params)
+
+    def uncalled():
+        return nn.functional.linear(replica[0](ids), replica[1].weight, replica[1].bias)
+
     for _ in range(2):
-        replica.forward(ids).sum().backward()
+        uncalled().sum().backward()
         with pytest.raises(gq.InvalidArgumentError, match="in a block of fetch"):
             gqt.apply_grad(group, replica)
         with gqt.fetch(replica):
-            replica.forward(ids).sum().backward()
+            uncalled().sum().backward()
         assert gqt.apply_grad(group, replica)
-    early = replica.forward(ids)
+    early = uncalled()
     with pytest.raises(RuntimeError, match="modified"):
         (early + replica(ids)).sum().backward()
     model[0] = gqt.Embedding(params, "0.weight")
@@ -173,6 +177,29 @@ def test_gradient_of_dense_layers_that_were_not_looked_up_is_refused():
     replica = gqt.make_replica(model, params)
     replica(ids).sum().backward()
     assert gqt.apply_grad(group, replica).num_accumulated == 3
+
+
+def test_part_that_is_called_on_its_own_has_the_current_values_and_a_whole_call_looks_up_once(monkeypatch):
+    model = nn.Sequential(nn.Sequential(nn.Linear(1, 1), nn.Linear(1, 1)), nn.Linear(1, 1))
+    _, params = gqt.make_parameters(model, SGD)
+    replica, lookups, lookup = copy.deepcopy(gqt.make_replica(model, params)), [], params.lookup
+    monkeypatch.setattr(params, "lookup", lambda ids: lookups.append(ids) or lookup(ids))
+    with pytest.raises(RuntimeError):
+        replica(torch.zeros(1, 2))
+    for number, call in enumerate([replica[0], replica[0][1], replica[0].forward]):
+        params.assign("0.1.weight", None, [[0.0]])
+        params.assign("0.1.bias", None, [float(number)])
+        with torch.no_grad():
+            assert call(torch.ones(1, 1)).item() == number
+    lookups.clear()
+    replica(torch.ones(1, 1))
+    assert len(lookups) == 1
+
+
+def test_recurrent_model_on_meta_gets_the_values():
+    model, empty, x = nn.GRU(2, 2), nn.GRU(2, 2, device="meta"), torch.ones(3, 2)
+    gqt.load_parameters(empty, gqt.make_parameters(model, SGD)[1])
+    assert torch.equal(empty(x)[0], model(x)[0])
 
 
 def test_gradient_that_was_refused_by_an_error_can_be_offered_again():

@@ -137,10 +137,18 @@ def load_parameters(model: torch.nn.Module, params: Parameters) -> None:
     for name, member in match_members(named, params).items():
         parameter = named[name]
         values = torch.from_numpy(params.export(member)).reshape(parameter.shape)
-        if parameter.is_meta:  # swapped, so that all modules that share it get the values
-            torch.utils.swap_tensors(parameter, torch.nn.Parameter(values, parameter.requires_grad))
+        if parameter.is_meta:
+            _replace(model, parameter, torch.nn.Parameter(values, parameter.requires_grad))
         else:
             parameter.detach().copy_(values)
+
+
+def _replace(model: Any, old: Any, new: Any) -> None:
+    """Replace a parameter in all modules that share it."""
+    for module in model.modules():
+        for name, parameter in list(module.named_parameters(recurse=False, remove_duplicate=False)):
+            if parameter is old:
+                setattr(module, name, new)
 
 
 def find_tables(model: Any) -> dict[int, Any]:

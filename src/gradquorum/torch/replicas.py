@@ -23,7 +23,7 @@ _ATTRIBUTE = "_gradquorum_dense"
 
 
 class _DenseLayers:
-    """The parameters that a replica holds whole, and the hook that refreshes them when it is called.
+    """The parameters that a replica holds whole, and the hooks that refresh them when it or a part is called.
 
     Attributes:
         parameters: by member. They are known by identity, as wrappers may change their names.
@@ -34,9 +34,39 @@ class _DenseLayers:
     def __init__(self, params: Parameters, parameters: dict[str, Any]) -> None:
         self.params, self.parameters = params, parameters
         self.is_fetched = self.is_fresh = False
+        self._outermost: int | None = None
+        """The `id` of the module whose call has refreshed them, until it returns."""
+
+    def watch(self, replica: Any) -> None:
+        """Hook into a replica, and into each of its parts that has any of the parameters."""
+        ours = {id(parameter) for parameter in self.parameters.values()}
+        for module in replica.modules():
+            if any(id(parameter) in ours for parameter in module.parameters()):
+                enter, leave = (self.enter, self.leave) if module is replica else (self.enter_part, self.leave_part)
+                module.register_forward_pre_hook(enter, prepend=True)
+                module.register_forward_hook(leave, always_call=True)
 
     @not_compiled
-    def __call__(self, replica: Any, args: Any) -> None:
+    def enter(self, module: Any, args: Any) -> None:
+        self.look_up()
+        self._outermost = id(module)
+
+    @not_compiled
+    def leave(self, module: Any, args: Any, output: Any) -> None:
+        self._outermost = None
+
+    # `torch.compile` sees through these two, so that a replica's graph does not break at every layer.
+
+    def enter_part(self, module: Any, args: Any) -> None:
+        if not torch.compiler.is_compiling() and self._outermost in (None, id(module)):
+            self.enter(module, args)
+
+    def leave_part(self, module: Any, args: Any, output: Any) -> None:
+        if not torch.compiler.is_compiling() and self._outermost == id(module):
+            self._outermost = None
+
+    def look_up(self) -> None:
+        """Refresh the parameters, unless a block of `fetch` has."""
         if self.parameters and not self.is_fetched:
             self.refresh(self.params.lookup(dict.fromkeys(self.parameters)))
 
@@ -59,10 +89,10 @@ class _DenseLayers:
 def make_replica(model: M, params: Parameters, *, whole: Iterable[str] = ()) -> M:
     """Return a copy of a model, of the same class, that computes with the current values of `Parameters`.
 
-    Its embeddings are this package's `Embedding` and `EmbeddingBag`, and no table is copied. Each call of the replica
-    first looks up its dense parameters; call its other methods and its parts in a block of `fetch`. Buffers, and frozen
-    parameters that are no members, are copies of the model's. It pickles wherever `params` does; `multiprocessing`
-    then shares its buffers, like all tensors.
+    Its embeddings are this package's `Embedding` and `EmbeddingBag`, and no table is copied. Each call of the replica,
+    or of a part on its own, first looks up its dense parameters. Code that reads them without such a call, and a part
+    that is compiled on its own, need a block of `fetch`. Buffers, and frozen parameters that are no members, are copies
+    of the model's. It pickles wherever `params` does; `multiprocessing` then shares its buffers, like all tensors.
 
     Args:
         model: the one that `params` were made from, or one like it, whose parameters may all be on ``meta``. It is not
@@ -113,9 +143,9 @@ def make_replica(model: M, params: Parameters, *, whole: Iterable[str] = ()) -> 
             substitutes[id(module)] = _stand_in(path, module, weight)
     replica = copy.deepcopy(model, substitutes)
     setattr(replica, _ATTRIBUTE, dense)
-    replica.register_forward_pre_hook(dense, prepend=True)
+    dense.watch(replica)
     with torch.no_grad():
-        dense(replica, ())
+        dense.look_up()
     return replica
 
 
@@ -227,9 +257,7 @@ def offered_gradients(model: Any) -> Iterator[dict[str, Any]]:
         if grad is None:
             grads.setdefault(member or name, None)
         elif member is None:
-            remedy = (
-                "use make_replica" if dense is None else "call the replica itself, or its parts in a block of fetch"
-            )
+            remedy = "use make_replica" if dense is None else "call the replica, or compute in a block of fetch"
             raise InvalidArgumentError(
                 f"{name}: expected a gradient of values that were looked up in this step, got one of others; {remedy}"
             )
