@@ -15,7 +15,7 @@ import gradquorum as gq
 from tests.support import TIMEOUT, Call, wait_until
 
 SLOW = "w2"
-_PAUSES = {"w0": 0.005, "w1": 0.005, SLOW: 0.3, "w3": 0.005}
+_PAUSES = {"w0": 0.02, "w1": 0.02, SLOW: 0.3, "w3": 0.02}
 
 
 @contextlib.contextmanager
@@ -68,7 +68,7 @@ def watch(address, **environment):
     )
     os.close(theirs)
     try:
-        while not re.search(rf"slowest worker: {SLOW} .*\nworker .*\n{SLOW} +0 +[1-9]".encode(), screen):
+        while not re.search(rf"slowest worker: {SLOW} .*\nworker .*\n{SLOW} +\d+ +[1-9]".encode(), screen):
             assert time.monotonic() < start + TIMEOUT, screen.decode()
             if select.select([ours], [], [], 1)[0]:
                 try:

@@ -86,3 +86,14 @@ def test_stats_of_a_closed_handle_raise(acc):
     acc.close()
     with pytest.raises(gq.ClosedError):
         acc.stats()
+
+
+def test_statistics_and_report_outlast_a_training(make, tmp_path):
+    acc = make.sparse("float32", (5, 1), expected_workers=1, max_per_worker=1)
+    with gq.SyncReplicas(acc, 1, num_workers=1, update=lambda gradient: None) as sync:
+        sync.worker(0).apply(([0], [[1.0]]))
+        sync.run(1)
+    sync.close()
+    acc.save_report(tmp_path / "run.html")
+    assert (acc.closed, acc.stats().num_takes, acc.stats().workers[0].accepted) == (True, 1, 1)
+    assert "<svg" in (tmp_path / "run.html").read_text()

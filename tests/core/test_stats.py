@@ -71,6 +71,44 @@ def test_delay_begins_no_earlier_than_the_worker_joined(acc, clock):
     assert acc.stats().workers["a"].median_delay == 2
 
 
+def test_straggler_is_the_slowest_also_if_no_gradient_names_its_step(acc, clock):
+    for step in range(30):
+        clock.now += 0.01
+        if step % 10 == 0:
+            send(acc, "slow")
+        clock.now += 0.01
+        send(acc, "fast")
+        acc.take_grad(1)
+    slow, fast = acc.stats().ranking
+    assert (slow.name, slow.median_delay, fast.median_delay) == ("slow", pytest.approx(0.19), pytest.approx(0.02))
+
+
+def test_worker_that_has_left_ranks_last_and_is_not_silent_for_its_absence(acc, clock):
+    gone = acc.worker("gone")
+    clock.now += 0.1
+    send(acc, "here", 1)
+    clock.now += 0.4
+    send(acc, "gone", 1)
+    gone.leave()
+    assert [(one.name, one.is_live) for one in acc.stats().ranking] == [("here", True), ("gone", False)]
+    acc.take_grad(2)
+    clock.now += 600
+    acc.worker("gone")
+    clock.now += 0.25
+    enqueue(acc, clock, 2)
+    back = acc.stats().workers["gone"]
+    assert (back.overdue, back.median_delay) == (0.25, pytest.approx(0.5))
+
+
+def test_timeline_reaches_to_the_present_while_a_worker_hangs(acc, clock):
+    acc.worker("hung")
+    enqueue(acc, clock, 2)
+    clock.now += 1
+    send(acc, "fast", 1)
+    clock.now += 60
+    assert timeline.window_of(round_of(acc).recording(), acc.stats()) == (100, 161)
+
+
 def test_percentiles_are_those_of_the_last_64_gradients(acc, clock):
     for delay in [1000] * 70 + list(range(1, 65)):
         clock.now += delay

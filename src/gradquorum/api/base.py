@@ -39,6 +39,7 @@ from gradquorum.core.inputs.arrays import MAX_INT64, as_integer, in_native_order
 from gradquorum.core.inputs.lending import can_lend, can_lend_all
 from gradquorum.core.inputs.specs import REDUCTIONS, EngineName, Options, RoundSpec
 from gradquorum.core.inputs.validation import CheckedGradient, without_weighted
+from gradquorum.core.rounds.activity import Recording
 from gradquorum.core.rounds.arrivals import ArrivalReport
 from gradquorum.core.rounds.records import ApplyOptions, Merged
 from gradquorum.core.system.clock import Deadline
@@ -76,6 +77,9 @@ class AbstractAccumulator(ABC, Generic[R]):
     Threads: all methods may be called from any number of threads. A handle on a server's round attaches again where it
     is unpickled, and in a forked child. One on a local round cannot be pickled, and raises `ClosedError` in a child.
     """
+
+    _last_recording: Recording | None = None
+    """Kept by `close_training`."""
 
     def __init__(self, spec: RoundSpec, shared_name: str | None, name: str, target: object) -> None:
         for what, value in (("name", name), ("shared_name", shared_name)):
@@ -337,10 +341,10 @@ class AbstractAccumulator(ABC, Generic[R]):
         """Return the statistics of the round and of each named worker. Printed, they are a table, slowest worker first.
 
         They are always kept, count from when the round was made, and are in no checkpoint. `gradquorum.typing.Stats`
-        explains the figures.
+        explains the figures. After a `SyncReplicas` has closed its group, they are those of that moment.
 
         Raises:
-            ClosedError: this handle is closed.
+            ClosedError: this handle has been closed otherwise.
 
         Example:
             >>> import gradquorum as gq
@@ -354,12 +358,15 @@ class AbstractAccumulator(ABC, Generic[R]):
         """
         from gradquorum.core.rounds.stats import summarize
 
-        return summarize(self._target.control(control.GetRecording()))
+        return summarize(self._recording())
+
+    def _recording(self) -> Recording:
+        return self._last_recording or self._target.control(control.GetRecording())
 
     def save_report(self, path: str | os.PathLike[str], *, title: str | None = None) -> None:
         """Write an HTML page with `stats`, a timeline of each worker in the last steps, and their time by phase.
 
-        It needs no preparation: call it during or after a training, before closing. The page is one file without
+        It needs no preparation: call it during or after a training. The page is one file without
         scripts, and loads nothing from the network.
 
         Args:
@@ -369,7 +376,7 @@ class AbstractAccumulator(ABC, Generic[R]):
         Raises:
             InvalidArgumentError: `path` is not a path, or `title` is not a string.
             OSError: the file could not be written.
-            ClosedError: this handle is closed. No file has changed.
+            ClosedError: as for `stats`. No file has changed.
         """
         from gradquorum.api.report.page import render
         from gradquorum.core.checkpoint.files import as_file_path
@@ -377,7 +384,7 @@ class AbstractAccumulator(ABC, Generic[R]):
         where = as_file_path(path)
         if title is not None and not isinstance(title, str):
             raise InvalidArgumentError(f"title: expected a string or None, got {title!r}")
-        page = render(self._target.control(control.GetRecording()), self._name if title is None else title)
+        page = render(self._recording(), self._name if title is None else title)
         with open(where, "w", encoding="utf-8") as file:
             file.write(page)
 

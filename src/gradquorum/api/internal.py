@@ -7,11 +7,12 @@ attributes.
 from __future__ import annotations
 
 import concurrent.futures
+import contextlib
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
 from gradquorum.api.base import AbstractAccumulator
-from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.errors import GradQuorumError, InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_timeout
 from gradquorum.core.inputs.specs import DenseSpec, RoundSpec, SparseSpec
 from gradquorum.core.rounds.records import Merged
@@ -83,6 +84,18 @@ def begin_at(worker: Any, step: int) -> int:
     """Do what a worker's `begin` does, given the published step, which saves asking for it."""
     begun: int = worker._begin_at(step)
     return begun
+
+
+def close_training(accumulator: AbstractAccumulator[Any]) -> int:
+    """Close a round for all, and keep its last statistics: after a training is when they are asked for."""
+    recording = None
+    try:
+        with contextlib.suppress(GradQuorumError):
+            recording = accumulator._recording()
+    finally:
+        discarded = accumulator.close(for_all=True)
+    accumulator._last_recording = recording
+    return discarded
 
 
 def check_take(accumulator: AbstractAccumulator[Any], num_required: Any, exact: bool) -> int:

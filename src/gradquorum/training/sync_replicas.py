@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from typing import Any, Self
 
 from gradquorum.api.base import AbstractAccumulator
-from gradquorum.api.internal import take_with_step, target_of
+from gradquorum.api.internal import close_training, take_with_step, target_of
 from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import (
     CancelledError,
@@ -402,9 +402,9 @@ class SyncReplicas:
             The number of accepted gradients that were discarded. A round that an interrupted `run` has kept is not
             among them: the log says that it was dropped.
         """
-        discarded = self._group.close(for_all=self._is_chief)
         if not self._is_chief:
-            return discarded
+            return self._group.close()
+        discarded = close_training(self._group)
         [acquired] = try_acquire(self._running)
         if acquired:  # else `run` goes on with it
             try:

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from gradquorum.core.rounds.activity import RECENT_GRADIENTS, RECENT_STEPS, Recording, TakeTimes, WorkerRecord
-from gradquorum.core.rounds.stats import Stats, due_since, gradients_of
+from gradquorum.core.rounds.stats import Stats, due_since, gradients_of, last_activity
 
 _MIN_STEPS = 12
 _SLOW_GRADIENTS = 2.5
@@ -61,6 +61,8 @@ def window_of(recording: Recording, stats: Stats) -> tuple[float, float] | None:
     if not intervals:
         return None
     first, end = min(start for start, _, _ in intervals), max(end for _, end, _ in intervals)
+    if stats.slowest is not None and stats.slowest.is_silent:  # its silence is what there is to see
+        end = max(end, last_activity(recording))
     start = takes[-_MIN_STEPS].called if len(takes) > _MIN_STEPS else first
     if stats.slowest is not None:
         start = min(start, end - _SLOW_GRADIENTS * (stats.slowest.median_delay or 0.0))

@@ -90,13 +90,15 @@ class Recording(Struct, array_like=True, gc=False):
 
 
 class _History:
-    __slots__ = ("counts", "events", "joined")
+    __slots__ = ("counts", "events", "joined", "step")
 
-    def __init__(self, joined: float | None) -> None:
+    def __init__(self) -> None:
         self.counts = _NO_COUNTS.copy()
         self.events: deque[Event] = deque(maxlen=RECENT_GRADIENTS)
-        self.joined = joined
-        """None if it came with its first gradient."""
+        self.joined: float | None = None
+        """When it joined last; None if it came with its first gradient."""
+        self.step: int | None = None
+        """The round's step when its last gradient was judged."""
 
     def last_seen(self) -> float:
         return self.events[-1][1] if self.events else self.joined or 0.0
@@ -131,15 +133,18 @@ class Activity:
 
     def joined(self, worker: Worker) -> None:
         """Record a worker that may not have sent anything yet."""
-        if worker not in self._histories:
-            self._add(worker, monotonic())
+        history = self._histories.get(worker) or self._add(worker)
+        history.joined = monotonic()
 
-    def judged(self, worker: Worker | None, status: ApplyStatus, step: int, lag: int) -> None:
-        """Record a gradient that was judged at a step, and was so many steps late."""
+    def judged(self, worker: Worker | None, status: ApplyStatus, step: int, lag: int | None) -> None:
+        """Record a gradient that was judged at a step, and was so many steps late; None if it named no step."""
         try:
             history = self._histories[worker]
         except KeyError:
-            history = self._add(worker, None)
+            history = self._add(worker)
+        if lag is None:  # it is taken to be of the step after the one in which its worker was last heard from
+            lag = 0 if worker is None or history.step is None else max(step - history.step - 1, 0)
+        history.step = step
         value, local_step = status._value_, step - lag  # `value` is a slow property, and so is the hash of a status
         history.counts[value] += 1
         known, start = self._starts[local_step % RECENT_STEPS]
@@ -147,14 +152,14 @@ class Activity:
         if self.arrivals is not None and (status is ApplyStatus.ACCEPTED or status is ApplyStatus.STALE):
             self.arrivals.record(step if status is ApplyStatus.ACCEPTED else local_step)
 
-    def _add(self, worker: Worker | None, joined: float | None) -> _History:
+    def _add(self, worker: Worker | None) -> _History:
         if len(self._histories) >= MAX_WORKERS:
             histories = self._histories.copy()
             for name in sorted(histories, key=lambda name: histories[name].last_seen())[: MAX_WORKERS // 2]:
                 if self._histories.pop(name, None) is not None:
                     for value, count in histories[name].counts.items():
                         self._forgotten[value] += count
-        return self._histories.setdefault(worker, _History(joined))
+        return self._histories.setdefault(worker, _History())
 
     # Steps
 

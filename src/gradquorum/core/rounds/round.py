@@ -278,7 +278,7 @@ class Round:
             elif status is _STALE:
                 self._num_stale += 1
             count = self._open.num_gradients
-            self.activity.judged(worker, status, step, lag)
+            self.activity.judged(worker, status, step, None if local_step is None else lag)
             if self._queue:
                 self._serve()
         borrower = None

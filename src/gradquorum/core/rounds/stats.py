@@ -24,7 +24,7 @@ class WorkerStats:
 
     The *delay* of a gradient is the time from the publication of its `local_step` to its arrival; if that step was
     never published, from when the round reached it. If the step is more than 128 steps old, the delay counts from the
-    worker's previous gradient.
+    worker's previous gradient. With ``local_step=None`` it counts from the first step that began after that gradient.
 
     Attributes:
         name: of the worker.
@@ -36,6 +36,7 @@ class WorkerStats:
         last_heard: seconds since its last gradient; None if it has sent none.
         overdue: seconds for which it has sent nothing although a newer step has begun; 0 if it has left. The time does
             not run while no take waits and nobody else sends.
+        is_live: False if it has left.
     """
 
     name: int | str
@@ -46,6 +47,7 @@ class WorkerStats:
     p95_delay: float | None
     last_heard: float | None
     overdue: float
+    is_live: bool
 
     @property
     def is_silent(self) -> bool:
@@ -69,7 +71,8 @@ class Stats:
         merge_seconds: the total time from the quorum to the delivery of the result, with its transport.
         update_seconds: the total time from a delivery to the publication of the next step; 0 if nobody publishes.
         steps_per_second: over the last 128 takes; it falls while no take gets its quorum.
-        ranking: the named workers, slowest first: by median delay, a silent one by how long it is overdue.
+        ranking: the named workers, slowest first: by median delay, a silent one by how long it is overdue. Those
+            that have left come after the live ones that have such a figure.
     """
 
     accepted: int
@@ -122,8 +125,10 @@ def gradients_of(worker: WorkerRecord) -> Iterator[Gradient]:
     """Yield the recent gradients of a worker whose delay is known, oldest first. None begins before it joined."""
     previous = worker.joined if sum(worker.counts.values()) == len(worker.events) else None
     for start, arrival, status in worker.events:
-        start = previous if start is None else max(start, worker.joined or start)
-        if start is not None and status != "duplicate":
+        start = previous if start is None else start
+        if start is not None and worker.joined is not None and worker.joined <= arrival:
+            start = max(start, worker.joined)
+        if start is not None and start <= arrival and status != "duplicate":
             yield Gradient(start, arrival, status)
         previous = arrival
 
@@ -132,7 +137,7 @@ def due_since(worker: WorkerRecord, starts: Sequence[float]) -> float | None:
     """Return since when a worker's next gradient is due, given the sorted starts of the recent steps; else None."""
     if not worker.is_live:
         return None
-    if not worker.events:
+    if not worker.events or (worker.joined or 0.0) > worker.events[-1][1]:
         return worker.joined
     last = worker.events[-1][1]
     place = bisect_right(starts, last)
@@ -166,7 +171,9 @@ def summarize(recording: Recording) -> Stats:
         merge_seconds=recording.totals.merge,
         update_seconds=recording.totals.update,
         steps_per_second=_steps_per_second(recording),
-        ranking=tuple(sorted(workers, key=_slowness, reverse=True)),
+        ranking=tuple(
+            sorted(workers, key=lambda one: (one.is_live and _slowness(one) >= 0, _slowness(one)), reverse=True)
+        ),
     )
 
 
@@ -182,6 +189,7 @@ def _worker_stats(worker: WorkerRecord, starts: Sequence[float], until: float, n
         p95_delay=_percentile(delays, 95),
         last_heard=now - worker.events[-1][1] if worker.events else None,
         overdue=0.0 if due is None else max(until - due, 0.0),
+        is_live=worker.is_live,
     )
 
 
@@ -249,7 +257,7 @@ def table_lines(stats: Stats, max_workers: int | None = None) -> list[str]:
         first, *widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
         lines += ["  ".join([name.ljust(first), *map(str.rjust, cells, widths)]) for name, *cells in rows]
     if len(shown) < len(stats.ranking):
-        lines.append(f"and {len(stats.ranking) - len(shown):,} faster workers")
+        lines.append(f"and {len(stats.ranking) - len(shown):,} more workers")
     return lines
 
 
