@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
+from tests.support import TIMEOUT
 
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
@@ -177,6 +178,30 @@ def test_gradient_of_dense_layers_that_were_not_looked_up_is_refused():
     replica = gqt.make_replica(model, params)
     replica(ids).sum().backward()
     assert gqt.apply_grad(group, replica).num_accumulated == 3
+
+
+@pytest.mark.ray
+def test_ray_tasks_train_a_table_that_only_the_shards_hold(ray_cluster):
+    @ray_cluster.remote
+    def work(sync, replica):
+        with sync.worker(0) as worker:
+            for _ in worker:
+                ids = torch.arange(4)
+                with gq.torch.fetch(replica, {replica[0]: ids}):
+                    loss = (replica(ids)[:, 0] - ids).square().mean()
+                replica.zero_grad()
+                loss.backward()
+                gq.torch.apply_grad(worker, replica)
+
+    model = small(device="meta")
+    group, params = gqt.make_parameters(model, gq.optim.Adagrad(0.5), target="ray", num_workers=1)
+    with params:
+        with gq.SyncReplicas(group, 1, num_workers=1, update=params) as sync:
+            task = work.remote(sync, gqt.make_replica(model, params))
+            sync.run(60, timeout=TIMEOUT)
+        ray_cluster.get(task)
+        gqt.load_parameters(model, params)
+    assert model(torch.arange(4))[:, 0].tolist() == pytest.approx([0, 1, 2, 3], abs=0.05)
 
 
 def test_part_that_is_called_on_its_own_has_the_current_values_and_a_whole_call_looks_up_once(monkeypatch):
