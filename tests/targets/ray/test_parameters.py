@@ -346,3 +346,16 @@ def test_close_that_cannot_save_for_a_dead_shard_says_so_and_ends_the_others(ray
         params.close()
     params.close()
     wait_until(lambda: have_ended(names))
+
+
+def test_durable_round_keeps_its_gradients_for_the_parameters_over_a_restart(ray_cluster, name, actors, tmp_path):
+    group = gq.AccumulatorGroup(MEMBERS, name, target=Target(durability="checkpoint", folder=tmp_path))
+    coordinator, _ = actors(group)
+    with gq.Parameters(group, SGD(1.0)) as params:
+        step(params, 2)
+        assert group.apply(ONES, 2, worker=0)
+        ray_cluster.kill(coordinator, no_restart=False)
+        wait_until(lambda: group._target.client.reason)
+        assert params.update(1, timeout=TIMEOUT) == (2, 1, (0,))
+        assert params.export("emb").tolist() == [[-3]] * 6
+        assert group.apply(ONES, 9, worker=0).status is gq.ApplyStatus.STALE
