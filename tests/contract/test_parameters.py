@@ -168,7 +168,7 @@ def test_step_allocates_nothing_of_the_size_of_the_table(make):
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert peak < (2 if is_on_ray(group) else 1) << 20  # Ray serializes each call in a buffer of 1 MiB
+    assert peak < (2 if is_on_ray(group) else 1) << 20  # calls to Ray need about 1 MiB; the table has 32
 
 
 def test_rows_with_more_dims_than_the_table_are_refused_when_they_are_offered(group, params):
