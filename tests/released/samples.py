@@ -6,6 +6,7 @@ import gradquorum as gq
 from gradquorum.ray import Target
 
 MEMBERS = {"emb": gq.SparseSpec("float16", (9, 2), "MEAN_BY_COUNT"), "bias": gq.DenseSpec("float64", (2,), "SUM")}
+OPTIMIZERS = "SGD", "Adagrad", "RowWiseAdagrad", "SparseAdam"
 ROUNDS = {
     "sparse": (gq.SparseConditionalAccumulator, ("float32", (9, 2)), {}),
     "bfloat16": (gq.SparseConditionalAccumulator, ("bfloat16", None), {"accumulate_dtype": "float64"}),
@@ -57,6 +58,10 @@ def objects():
         report = group.arrivals()
     quorums = tuple(figures._make([1] * len(figures)) for figures in report.quorums)  # without this run's times
     assert quorums
+    with gq.AccumulatorGroup({"emb": gq.SparseSpec("float32", (9, 2))}) as group:
+        params = gq.Parameters(group, gq.optim.SGD(0.5))
+        group.apply({"emb": ([7], [[1, 2]])}, worker="w")
+        update, rows = params.update(1), params.lookup({"emb": [7, 3]})
     return {
         "receipt": receipt,
         "status": gq.ApplyStatus.DEFERRED,
@@ -65,6 +70,10 @@ def objects():
         "slices": gradients["emb"].as_indexed_slices(),
         "specs": MEMBERS,
         "policies": [gq.Window(2), gq.Weighted("exponential", decay=0.25), gq.Defer()],
+        "optimizers": [getattr(gq.optim, kind)(0.5, weight_decay=0.25) for kind in OPTIMIZERS],
+        "initializers": [gq.init.Uniform(-1, 2), gq.init.Normal(1, 0.5)],
+        "update": update,
+        "rows": rows,
         "arrivals": report._replace(quorums=quorums),
         "ray target": Target(2, {"num_cpus": 1}, "detached", bounds=[5]),
         "deadline error": gq.DeadlineExceededError("late", have=1, need=2, step=3, num_stale=4),
@@ -81,6 +90,8 @@ def plain(thing):
         return plain([*thing, thing.counts, thing.step, thing.num_gradients, thing.workers])
     if isinstance(thing, gq.GroupGradient):
         return plain([dict(thing), thing.step, thing.num_gradients, thing.workers, sorted(thing.untouched)])
+    if isinstance(thing, gq.typing.Rows):
+        return plain([dict(thing), thing.step])
     if isinstance(thing, dict):
         return {key: plain(value) for key, value in thing.items()}
     if isinstance(thing, (list, tuple)):

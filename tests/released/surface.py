@@ -14,7 +14,10 @@ MODULES = {
     "gradquorum.typing": None,
     "gradquorum.metrics": None,
     "gradquorum.ray": None,
+    "gradquorum.optim": None,
+    "gradquorum.init": None,
     "gradquorum.torch": "torch",
+    "gradquorum.torch.optim": "torch",
     "gradquorum.jax": "jax",
     "gradquorum.tensorflow": "tensorflow",
 }

@@ -3,6 +3,7 @@
 import importlib
 import json
 import pickle
+import re
 import shutil
 import sys
 from pathlib import Path
@@ -34,14 +35,15 @@ def load(text):
     return pickle.loads(text.encode("latin-1"))
 
 
-def test_first_release_is_recorded():
-    assert RELEASES[0].name == "0.1.0"
+def test_every_release_in_the_changelog_is_recorded():
+    changelog = (Path(__file__).parents[2] / "CHANGELOG.md").read_text(encoding="utf-8")
+    assert {folder.name for folder in RELEASES} == set(re.findall(r"^## \[([\d.]+)\]", changelog, re.MULTILINE))
 
 
 @pytest.mark.parametrize("module", MODULES)
 def test_every_name_takes_the_calls_that_it_took(release, module):
     now = surface.names(module)
-    recorded = read(release, "names")[module]
+    recorded = read(release, "names").get(module, {})
     assert {name: now.get(name) for name, old in recorded.items() if not surface.still_works(old, now.get(name))} == {}
 
 
@@ -68,12 +70,10 @@ def test_every_flag_is_as_it_was_and_no_new_one_is_required(release):
 
 @pytest.mark.parametrize("module", MODULES)
 def test_import_paths_lead_to_the_public_objects(release, module):
-    adapter = module if surface.MODULES[module] else None
     public = surface.public_objects(module)
     for path in read(release, "paths"):
         where, name = path.split()
-        package = ".".join(where.split(".")[:2])
-        if (package if surface.MODULES.get(package) else None) == adapter:
+        if surface.MODULES.get(".".join(where.split(".")[:2])) == surface.MODULES[module]:  # needs the same framework
             found = getattr(importlib.import_module(where), name)
             assert found is public.get(name, found), path
 
