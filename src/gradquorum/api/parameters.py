@@ -107,7 +107,7 @@ class Parameters:
         self._tables = tables
         self._reader: AbstractReader | None = reader
         self._store = None
-        self._maker, self._last_step = 0, 0
+        self._maker, self._last_step, self._num_assigns = 0, 0, 0
 
     # Reading
 
@@ -205,7 +205,9 @@ class Parameters:
         if ids is not None:
             ids = settings.check_ids(f"assign: {name}", table, ids)
         shape = table.shape if ids is None else ids.shape + table.shape[1:]
-        store.assign(name, ids, settings.check_rows(f"assign: {name}: rows", shape, table.dtype, rows))
+        rows = settings.check_rows(f"assign: {name}: rows", shape, table.dtype, rows)
+        self._num_assigns += 1
+        store.assign(name, ids, rows)
 
     # Checkpoints
 
@@ -298,6 +300,11 @@ def _read_only(kind: type[Parameters], tables: dict[str, settings.TableSpec], re
     handle = kind.__new__(kind)
     handle._attach(tables, reader)
     return handle
+
+
+def num_assigns(parameters: Parameters) -> int:
+    """Return how often rows have been assigned through this handle."""
+    return parameters._num_assigns
 
 
 def check_updates(parameters: Parameters, group: object) -> None:
