@@ -7,25 +7,54 @@ from __future__ import annotations
 
 import fcntl
 import os
+import re
+import stat
 from urllib.parse import quote, unquote
 
+from gradquorum.core.checkpoint.container import MAX_HEADER_BYTES
 from gradquorum.core.checkpoint.files import sync_folder
 
 _SUFFIX = ".safetensors"
+_OF_PARAMETERS = re.compile(r"(manifest|rows-[0-9a-f]{16}-[0-9]+)\.safetensors")
+"""The files of `Parameters`, which may be saved to the same folder."""
 
 
-def file_name(shared_name: str, suffix: str = _SUFFIX) -> str:
-    """Return the name of a round's checkpoint file or, with another suffix, of a file beside it."""
+def file_name(shared_name: str, suffix: str) -> str:
+    """Return the name of a file that belongs to a round."""
     return quote(shared_name, safe="", errors="surrogatepass") + suffix
 
 
-def shared_name_of(name: str) -> str | None:
+def checkpoint_name(folder: str, shared_name: str) -> str:
+    """Return the name of a round's checkpoint file.
+
+    If `Parameters` use that name, its first letter is percent-encoded, too, unless a round is already saved under it.
+    """
+    name = file_name(shared_name, _SUFFIX)
+    if not _OF_PARAMETERS.fullmatch(name):
+        return name
+    escaped = f"%{ord(name[0]):02X}{name[1:]}"
+    is_plain = not os.path.lexists(os.path.join(folder, escaped)) and _may_be_round(os.path.join(folder, name))
+    return name if is_plain else escaped
+
+
+def _may_be_round(path: str) -> bool:
+    """Tell by its header whether a file is a round's, whole or damaged. One that cannot be read may be."""
+    try:
+        if not stat.S_ISREG(os.stat(path).st_mode):
+            return False
+        with open(path, "rb") as file:
+            return b'"gradquorum.round"' in file.read(min(int.from_bytes(file.read(8), "little"), MAX_HEADER_BYTES))
+    except OSError as error:
+        return not isinstance(error, FileNotFoundError)
+
+
+def shared_name_of(folder: str, name: str) -> str | None:
     """Return the round whose checkpoint file has this name, or None for any other file."""
     try:
         shared_name = unquote(name.removesuffix(_SUFFIX), errors="surrogatepass")
     except UnicodeDecodeError:
         return None
-    return shared_name if name == file_name(shared_name) else None
+    return shared_name if name == checkpoint_name(folder, shared_name) else None
 
 
 def try_lock(descriptor: int) -> bool:

@@ -153,6 +153,54 @@ def test_files_of_others_in_the_folder_are_left_alone(folder):
     assert files(folder) == sorted([*names, "emb.safetensors"])
 
 
+def save_parameters(folder):
+    """Return the files that it makes, by name."""
+    before = files(folder) if folder.exists() else []
+    group = gq.AccumulatorGroup({"emb": gq.SparseSpec("float32", (10, 1))})
+    with group, gq.Parameters(group, gq.optim.SGD()) as params:
+        params.save(folder)
+    return {name: (folder / name).read_bytes() for name in files(folder) if name not in before}
+
+
+def test_files_of_parameters_are_no_rounds_and_no_round_replaces_them(folder, caplog):
+    saved = save_parameters(folder)
+    names = [name.removesuffix(".safetensors") for name in saved]
+    assert "manifest" in names and any(name.startswith("rows-") for name in names)
+    with caplog.at_level(logging.WARNING, "gradquorum"):
+        with serving(folder) as server:
+            for name in names:
+                accept(sparse(server, name), [0], [1.0])
+        with serving(folder) as server:
+            for name in names:
+                assert gq.attach(name, server).num_accumulated() == 1
+                gq.attach(name, server).close(for_all=True)
+    assert not caplog.records
+    assert {name: (folder / name).read_bytes() for name in files(folder)} == saved
+
+
+@pytest.mark.parametrize("name", ["manifest", "rows-0123456789abcdef-0"])
+def test_round_named_like_a_file_of_parameters_outlives_their_save(folder, name):
+    with serving(folder) as server:
+        accept(sparse(server, name), [0], [1.0])
+    save_parameters(folder)
+    with serving(folder) as server:
+        assert gq.attach(name, server).num_accumulated() == 1
+
+
+def test_round_that_is_saved_under_a_name_of_parameters_stays_there(folder, caplog):
+    with serving(folder) as server:
+        accept(sparse(server), [0], [1.0])
+    file = (folder / "emb.safetensors").rename(folder / "manifest.safetensors")
+    with serving(folder) as server:
+        accept(sparse(server, "manifest"), [0], [1.0])
+    with serving(folder) as server:
+        assert gq.attach("manifest", server).num_accumulated() == 2
+    assert files(folder) == [file.name]
+    file.write_bytes(file.read_bytes()[:-1])
+    with serving(folder):
+        assert "'manifest' is not restored" in caplog.text
+
+
 def test_client_with_another_spec_is_told_how_to_begin_anew(folder):
     with serving(folder) as server:
         accept(sparse(server), [0], [1.0])

@@ -281,6 +281,20 @@ def test_file_of_a_round_belongs_to_one_job_until_that_ends(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
+def test_round_named_like_a_file_of_parameters_leaves_that_alone(tmp_path):
+    group = gq.AccumulatorGroup({"emb": gq.SparseSpec("float32", (10, 1))})
+    with group, gq.Parameters(group, gq.optim.SGD()) as params:
+        params.save(tmp_path)
+        state = group.state_dict()
+    saved = {file.name: file.read_bytes() for file in tmp_path.iterdir()}
+    file = checkpoints.CheckpointFile(str(tmp_path), "manifest")
+    assert file.load(0) is None
+    file.save(state, [])
+    assert file.load(0)[0].keys() == state.keys()
+    file.remove()
+    assert {file.name: file.read_bytes() for file in tmp_path.iterdir()} == saved
+
+
 def test_file_that_no_round_on_ray_has_left_is_refused(tmp_path):
     pytest.importorskip("safetensors")
     with gq.SparseConditionalAccumulator("float32") as acc:

@@ -21,7 +21,7 @@ from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.rounds.records import Prefix, Snapshot
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.locks import new_lock
-from gradquorum.targets.checkpoint_folder import file_name, is_same_file, remove_durably, shared_name_of, try_lock
+from gradquorum.targets.checkpoint_folder import checkpoint_name, is_same_file, remove_durably, shared_name_of, try_lock
 from gradquorum.targets.interface import PRIVATE
 from gradquorum.targets.process.protocol.codec import from_json, to_json
 from gradquorum.targets.process.server.journal import Journal
@@ -77,7 +77,7 @@ class Checkpoints:
         """
         if shared_name.startswith(PRIVATE):
             return None
-        name = file_name(shared_name)
+        name = checkpoint_name(self._directory, shared_name)
         if len(name) > _MAX_NAME_BYTES:
             raise InvalidArgumentError(
                 f"shared_name: expected one that makes a file name of at most {_MAX_NAME_BYTES} bytes, as this server "
@@ -97,7 +97,7 @@ class Checkpoints:
     def kept(self) -> Iterator[tuple[str, RoundFile]]:
         """Return the names and the files of the rounds that are kept here. Other files of the folder are left alone."""
         for name in sorted(os.listdir(self._directory)):
-            shared_name = shared_name_of(name)
+            shared_name = shared_name_of(self._directory, name)
             if shared_name is not None and not shared_name.startswith(PRIVATE):
                 yield shared_name, RoundFile(os.path.join(self._directory, name), self._check_there, self._appenders)
 

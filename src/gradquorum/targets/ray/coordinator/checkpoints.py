@@ -20,7 +20,7 @@ from gradquorum.core.rounds.records import Snapshot
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import monotonic
 from gradquorum.core.system.locks import new_lock
-from gradquorum.targets.checkpoint_folder import file_name, is_same_file, remove_durably, try_lock
+from gradquorum.targets.checkpoint_folder import checkpoint_name, file_name, is_same_file, remove_durably, try_lock
 from gradquorum.targets.ray.coordinator.committed import CommittedState
 from gradquorum.targets.ray.protocol.messages import TakeKey
 from gradquorum.targets.status import SaveLog
@@ -44,7 +44,7 @@ class CheckpointFile:
             os.makedirs(folder, mode=0o700, exist_ok=True)
         except OSError as error:
             raise InvalidArgumentError(f"folder: expected one that can be made: {error}") from error
-        self._path = os.path.join(folder, file_name(shared_name))
+        self._path = os.path.join(folder, checkpoint_name(folder, shared_name))
         self._lock_path = os.path.join(folder, file_name(shared_name, ".lock"))
         self.saves = SaveLog(shared_name)
         self.io_lock = asyncio.Lock()
