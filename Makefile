@@ -101,7 +101,7 @@ $(1)/.group-$(2): $(1)/.package pyproject.toml
 	@echo "make: installing the $(2) tools into $$(@D)"
 	@$$(PIP_INSTALL) --group $(2) && touch $$@
 endef
-$(foreach venv,$(VENVS),$(foreach group,lint test frameworks rivals ray docs dist,$(eval $(call group_rule,$(venv),$(group)))))
+$(foreach venv,$(VENVS),$(foreach group,lint test frameworks models rivals ray docs dist,$(eval $(call group_rule,$(venv),$(group)))))
 
 # --- what people run --------------------------------------------------------------------------------------------------
 
@@ -126,7 +126,7 @@ PLAIN_TESTS := $(NO_FRAMEWORK_FOLDERS) -m "not ray and not frameworks"
 SLOW_TESTS := $(NO_FRAMEWORK_FOLDERS) -m "not ray and not frameworks and not quick"
 FRAMEWORK_TESTS := tests -m frameworks
 RAY_TESTS := $(NO_FRAMEWORK_FOLDERS) -m "ray and not frameworks"
-ALL_INSTALLED := $(ALL)/.group-test $(ALL)/.group-frameworks $(ALL)/.group-ray
+ALL_INSTALLED := $(ALL)/.group-test $(ALL)/.group-frameworks $(ALL)/.group-models $(ALL)/.group-ray
 
 test: $(MAIN)/.group-test ## the quick tests, under 90 seconds on two cores
 	$(call check_engine,$(MAIN)/bin/python)

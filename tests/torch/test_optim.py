@@ -1,13 +1,18 @@
 """`gradquorum.torch.optim` does what `torch.optim` does, on random models and programs."""
 
 import copy
+import importlib
 import io
+import os
 import pickle
+import subprocess
+import sys
 
 import numpy as np
 import pytest
 
 import gradquorum as gq
+from tests.support import TIMEOUT
 
 torch = pytest.importorskip("torch")
 optim = pytest.importorskip("gradquorum.torch.optim")
@@ -219,6 +224,65 @@ def test_names_that_are_not_replaced_are_pytorchs():
     assert (optim.AdamW, optim.lr_scheduler) == (torch.optim.AdamW, torch.optim.lr_scheduler)
     assert not hasattr(optim, "Adamm")
     assert not hasattr(optim, "__path__")
+    starred = {}
+    exec("from gradquorum.torch.optim import *", starred)
+    expected = {name: getattr(optim if name in NAMES else torch.optim, name) for name in torch.optim.__all__ + NAMES}
+    assert all(expected[name].__module__ == optim.__name__ for name in NAMES)
+    assert starred.keys() - {"__builtins__"} == expected.keys() <= set(dir(optim))
+    assert all(starred[name] is vars(optim)[name] is value for name, value in expected.items())
+
+
+@pytest.mark.parametrize("name", ["lr_scheduler", "swa_utils", "optimizer", "adam", "adamw"])
+def test_submodules_are_pytorchs(name):
+    found = {}
+    exec(f"import gradquorum.torch.optim.{name} as one; from gradquorum.torch.optim import {name} as other", found)
+    assert found["one"] is found["other"] is importlib.import_module(f"torch.optim.{name}")
+    assert found["one"].__spec__.name == f"torch.optim.{name}"
+
+
+def test_submodules_of_replaced_classes_have_ours_and_leave_pytorchs_alone():
+    from gradquorum.torch.optim.adagrad import Adagrad, adagrad
+    from gradquorum.torch.optim.sgd import SGD
+    from gradquorum.torch.optim.sparse_adam import SparseAdam
+
+    assert (SGD, Adagrad, SparseAdam) == (optim.SGD, optim.Adagrad, optim.SparseAdam)
+    original = importlib.import_module("torch.optim.adagrad")
+    assert (original.adagrad, original.Adagrad) == (adagrad, torch.optim.Adagrad)
+    with pytest.raises(ModuleNotFoundError):
+        importlib.import_module("gradquorum.torch.optim.adamm")
+
+
+WITH_PYKEEN = """
+from gradquorum.torch.optim.lr_scheduler import StepLR
+from gradquorum.torch import optim
+import torch
+from pykeen.optimizers import optimizer_resolver
+from pykeen.pipeline import pipeline
+
+assert StepLR is torch.optim.lr_scheduler.StepLR
+assert optimizer_resolver.lookup("adagrad") is torch.optim.Adagrad
+
+def train(kind):  # Nations comes with pykeen
+    result = pipeline(
+        dataset="Nations", model="TransE", optimizer=kind, optimizer_kwargs={"lr": 0.1}, clear_optimizer=False,
+        training_kwargs={"num_epochs": 2, "batch_size": 1024}, random_seed=0, device="cpu", use_tqdm=False,
+    )
+    assert type(result.training_loop.optimizer) is kind
+    return result.losses
+
+torch.testing.assert_close(train(optim.Adagrad), train(torch.optim.Adagrad), rtol=1e-3, atol=0)
+for kind in (optim.SGD, optim.SparseAdam, optim.RowWiseAdagrad):
+    train(kind)
+"""
+
+
+def test_pykeen_imports_after_us_and_trains_with_our_classes(tmp_path):
+    if importlib.util.find_spec("pykeen") is None:
+        pytest.skip("needs pykeen")
+    environment = {**os.environ, "PYSTOW_HOME": str(tmp_path), "HOME": str(tmp_path)}
+    command = [sys.executable, "-c", WITH_PYKEEN]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=3 * TIMEOUT)
+    assert done.returncode == 0, done.stderr
 
 
 def test_pytorchs_refusals_stay_and_come_before_any_fused_step():
@@ -255,6 +319,84 @@ def test_grad_scaler_unscales_and_skips_overflows(name):
         results.append(table.weight)
     torch.testing.assert_close(*results)
     assert results[0].isfinite().all()
+
+
+def train_with_scaler(optimizer):
+    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    scaler = torch.amp.GradScaler("cpu")
+    for factor in (1.0, float("inf"), 2.0):
+        scaler.scale(sum(parameter.square().sum() for parameter in parameters) * factor).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        optimizer.zero_grad()
+    return parameters
+
+
+def two_groups(**second):
+    return [{"params": [torch.nn.Parameter(torch.ones(2, 3))], **options} for options in ({}, second)]
+
+
+@pytest.mark.parametrize("name", NAMES[:2])
+@pytest.mark.parametrize("made", [False, True])
+@pytest.mark.parametrize("loaded", [False, True])
+@pytest.mark.parametrize("second", [False, True])
+def test_grad_scaler_works_whichever_groups_are_made_or_loaded_as_fused(name, made, loaded, second):
+    optimizer = getattr(optim, name)(two_groups(), fused=made)
+    optimizer.load_state_dict(theirs(name)(two_groups(fused=second), lr=0.1, fused=loaded).state_dict())
+    torch.testing.assert_close(train_with_scaler(optimizer), train_with_scaler(theirs(name)(two_groups(), lr=0.1)))
+    assert optimizer._step_supports_amp_scaling == (made and loaded and second)
+
+
+@pytest.mark.parametrize("name", NAMES[2:])
+def test_grad_scaler_works_when_a_class_without_that_option_loads_fused_groups(name):
+    optimizer, plain = (getattr(optim, name)(two_groups(), lr=0.1) for _ in range(2))
+    state = optimizer.state_dict()
+    optimizer.load_state_dict({**state, "param_groups": [{**one, "fused": True} for one in state["param_groups"]]})
+    torch.testing.assert_close(train_with_scaler(optimizer), train_with_scaler(plain))
+
+
+def row_wise_steps(optimizer, num_steps, value=2.0**-13, ids=(1,)):
+    """Step row 1 by a constant gradient; return how far the last step went, and the row's state."""
+    [parameter] = optimizer.param_groups[0]["params"]
+    parameter.grad = sparse(ids, torch.full((len(ids), 4), value, dtype=parameter.dtype), (2, 4))
+    for _ in range(num_steps):
+        parameter.detach().zero_()
+        optimizer.step()
+    return -parameter[1, 0].item(), optimizer.state[parameter]["sum"][1].item()
+
+
+def row_wise(dtype):
+    return optim.RowWiseAdagrad([torch.nn.Parameter(torch.zeros(2, 4, dtype=dtype))], lr=1.0, eps=0.0)
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16], ids=str)
+class TestRowWiseAdagradInHalfPrecision:
+    def test_state_keeps_small_squares_also_over_a_save(self, dtype):
+        first, second = row_wise(dtype), row_wise(dtype)
+        row_wise_steps(first, 301)
+        second.load_state_dict(first.state_dict())
+        assert row_wise_steps(second, 99) == (torch.tensor(1 / 20, dtype=dtype).item(), 400 * 2.0**-26)
+
+    def test_repeats_and_squares_do_not_overflow(self, dtype):
+        assert row_wise_steps(row_wise(dtype), 4, 2.0**15, ids=(1, 1)) == (0.5, 2.0**34)
+
+    @pytest.mark.parametrize("how", ["state_dict", "pickle"])
+    def test_state_in_the_parameters_dtype_is_widened(self, dtype, how):
+        old, new = row_wise(dtype), row_wise(dtype)
+        old.state[old.param_groups[0]["params"][0]]["sum"] = torch.full((2,), 4096, dtype=dtype)
+        if how == "pickle":
+            new = pickle.loads(pickle.dumps(old))
+        else:
+            new.load_state_dict(old.state_dict())
+        assert row_wise_steps(new, 3, 1.0)[1] == 4099
+
+    def test_hooks_of_a_load_choose_the_state_and_see_it_unrounded(self, dtype):
+        optimizer, seen = row_wise(dtype), []
+        state = {0: {"sum": torch.full((2,), 4097.0)}}
+        optimizer.register_load_state_dict_pre_hook(lambda _, loaded: {**loaded, "state": state})
+        optimizer.register_load_state_dict_post_hook(lambda one: seen.append(one.state_dict()["state"][0]["sum"][0]))
+        optimizer.load_state_dict(optimizer.state_dict())
+        assert [one.item() for one in seen] == [4097]
 
 
 @pytest.mark.parametrize("name", NAMES)

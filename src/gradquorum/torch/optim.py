@@ -2,7 +2,8 @@
 
 Write ``from gradquorum.torch import optim`` in place of ``from torch import optim``. Constructors, parameter groups,
 schedulers, hooks, closures and `GradScaler` work as they do there, and a `state_dict` loads both ways. Results differ
-from PyTorch's by rounding only. All other names, such as `Adam` and `lr_scheduler`, are those of `torch.optim`.
+from PyTorch's by rounding only. All other names and submodules, such as `Adam` and `lr_scheduler`, are those of
+`torch.optim`.
 
 The kernels cover contiguous float32 and float64 parameters on the CPU, with dense gradients or sparse ones, coalesced
 or not. All other parameters, and options such as momentum, are left to PyTorch's own code.
@@ -11,11 +12,13 @@ or not. All other parameters, and options such as momentum, are left to PyTorch'
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Callable, Sequence
+from types import ModuleType
 from typing import Any
 
 import torch
-from torch.optim.adam import adam
+from torch.optim.adam import adam as adam_step
 
 from gradquorum.core.engine import engine_name
 from gradquorum.core.engine.row_updates import RowUpdate
@@ -29,18 +32,40 @@ _Group = dict[str, Any]
 
 
 def __getattr__(name: str) -> Any:
-    """Return PyTorch's own for what this module does not replace, so that a program changes only its import."""
+    """Return what was added to `torch.optim` after `_add_pytorchs_names`. Type checkers accept any name for this."""
     if name.startswith("_") or not hasattr(torch.optim, name):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(torch.optim, name)
 
 
-class _FusedOptimizer(torch.optim.Optimizer):  # type: ignore[misc] # its package is looked through
-    """Divides a step between the kernels and PyTorch. Subclasses give the rule."""
+class _FusedOptimizer:
+    """Divides a step between the kernels and PyTorch. Subclasses give the rule, and PyTorch's class as a second base.
+
+    It is no `Optimizer` itself. pykeen indexes the subclasses of `Optimizer` by name, and skips only those whose parent
+    is of another package: below a parent of ours it would find a second ``Adagrad``, and fail to import.
+    """
+
+    param_groups: list[_Group]
+    """The groups of parameters, each with its options, as in PyTorch."""
+    state: dict[Any, dict[str, Any]]
+    """The state of each parameter, as in PyTorch."""
 
     _state_names: tuple[str, ...] = ()
     _uncovered_options: tuple[str, ...] = ()
     """A group in which one of these is set is left to PyTorch."""
+    _was_made_fused = False
+
+    @property
+    def _step_supports_amp_scaling(self) -> bool:
+        """Whether `GradScaler` leaves unscaling and skipping to the step, which only PyTorch's ``fused`` code does.
+
+        PyTorch sets this once, in the constructor, but a group that is loaded or added may have another ``fused``.
+        """
+        return self._was_made_fused and all(group.get("fused") for group in self.param_groups)
+
+    @_step_supports_amp_scaling.setter
+    def _step_supports_amp_scaling(self, value: bool) -> None:
+        self._was_made_fused = value
 
     def _begin_step(self, group: _Group, parameter: Any) -> RowUpdate:
         """Make a parameter's state if it has none, count the step in it, and return the step for the kernels."""
@@ -48,7 +73,7 @@ class _FusedOptimizer(torch.optim.Optimizer):  # type: ignore[misc] # its packag
 
     def _step_unfused(self, groups: Sequence[_Group]) -> None:
         """Step these groups by the code of the class of PyTorch that this one replaces."""
-        step = super(_FusedOptimizer, type(self)).step
+        step = super(_FusedOptimizer, type(self)).step  # type: ignore[misc] # of the second base
         if getattr(step, "hooked", False):  # the hooks run around our own step
             step = step.__wrapped__
         view: Any = object.__new__(type(self))
@@ -107,7 +132,7 @@ class _FusedOptimizer(torch.optim.Optimizer):  # type: ignore[misc] # its packag
         return parameter.shape
 
     def _state_of(self, parameter: Any) -> list[Any]:
-        state = self.state.get(parameter, ())
+        state = self.state.get(parameter, {})
         return [state[name] for name in self._state_names if name in state]
 
 
@@ -214,14 +239,15 @@ class SparseAdam(_FusedOptimizer, torch.optim.SparseAdam):  # type: ignore[misc]
         tensors = [[parameter], [parameter.grad], [state["exp_avg"]], [state["exp_avg_sq"]], []]
         settings = {name: group[name] for name in ("lr", "eps", "maximize")}
         count = [torch.tensor(float(state["step"]))]
-        adam(*tensors, count, amsgrad=False, beta1=beta1, beta2=beta2, weight_decay=0, **settings)
+        adam_step(*tensors, count, amsgrad=False, beta1=beta1, beta2=beta2, weight_decay=0, **settings)
         state["step"] += 1
 
 
-class RowWiseAdagrad(_FusedOptimizer):
+class RowWiseAdagrad(_FusedOptimizer, torch.optim.Optimizer):  # type: ignore[misc]
     """Adagrad with one number of state for each row: ``s += mean(g ** 2)``, then ``w -= lr * g / (sqrt(s) + eps)``.
 
-    Rows are the first dim of a parameter; in a vector each number is a row.
+    Rows are the first dim of a parameter; in a vector each number is a row. The state of a float16 or bfloat16
+    parameter is float32.
 
     Args:
         params: parameters, or groups of them.
@@ -245,6 +271,22 @@ class RowWiseAdagrad(_FusedOptimizer):
         optimizers.RowWiseAdagrad(lr, eps, weight_decay)  # refuses what is not a number of 0 or more
         super().__init__(params, {"lr": lr, "eps": eps, "weight_decay": weight_decay, "maximize": maximize})
 
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Load a state as PyTorch does, but without rounding it to the dtype of a float16 or bfloat16 parameter."""
+        loaded: dict[str, Any] = {}
+
+        def restore_sums(_: Any) -> None:
+            for group, saved in zip(self.param_groups, loaded["param_groups"], strict=True):
+                for parameter, key in zip(group["params"], saved["params"], strict=True):
+                    if (sums := loaded["state"].get(key, {}).get("sum")) is not None:
+                        self.state[parameter]["sum"] = sums.to(parameter.device, _wide_dtype(parameter))
+
+        with (  # as the innermost hooks, so that the user's can change what is loaded, and see the result
+            self.register_load_state_dict_pre_hook(lambda _, final: loaded.update(final)),
+            self.register_load_state_dict_post_hook(restore_sums, prepend=True),
+        ):
+            super().load_state_dict(state_dict)
+
     def _state_shape(self, parameter: Any) -> Any:
         return parameter.shape[:1]
 
@@ -252,6 +294,7 @@ class RowWiseAdagrad(_FusedOptimizer):
         state = self.state[parameter]
         if not state:
             state["sum"] = parameter.new_zeros(self._state_shape(parameter))
+        state["sum"] = state["sum"].to(_wide_dtype(parameter))  # also one that was unpickled
         lr = float(group["lr"])
         return RowUpdate("rowwise_adagrad", lr, group["eps"], 1 - lr * group["weight_decay"])
 
@@ -268,13 +311,17 @@ class RowWiseAdagrad(_FusedOptimizer):
             for parameter in group["params"]:
                 update = self._begin_step(group, parameter)
                 _decay(group, parameter)
-                rows, grad = _touched(parameter.grad)
-                wide = grad.to(torch.promote_types(grad.dtype, torch.float32))  # small squares vanish in float16
-                squares = wide.square().reshape(*grad.shape[:1], math.prod(grad.shape[1:])).mean(-1)
+                rows, grad = _touched(parameter.grad.to(_wide_dtype(parameter)))
+                squares = grad.square().reshape(*grad.shape[:1], math.prod(grad.shape[1:])).mean(-1)
                 sums = self.state[parameter]["sum"][rows] + squares
-                self.state[parameter]["sum"][rows] = sums.to(parameter.dtype)
+                self.state[parameter]["sum"][rows] = sums
                 rates = (update.lr if group["maximize"] else -update.lr) / (sums.sqrt() + update.eps)
-                parameter[rows] += (wide * rates.reshape(*rates.shape, *[1] * (grad.ndim - 1))).to(parameter.dtype)
+                parameter[rows] += (grad * rates.reshape(*rates.shape, *[1] * (grad.ndim - 1))).to(parameter.dtype)
+
+
+def _wide_dtype(parameter: Any) -> Any:
+    """Return the dtype for sums of squares: small squares vanish in float16, and a sum stops growing in bfloat16."""
+    return torch.promote_types(parameter.dtype, torch.float32)
 
 
 def _touched(grad: Any) -> tuple[Any, Any]:
@@ -289,3 +336,21 @@ def _decay(group: _Group, parameter: Any) -> None:
     """Apply decoupled weight decay to the rows that a parameter's gradient touches."""
     if group["weight_decay"]:
         parameter[_touched(parameter.grad)[0]] *= 1 - float(group["lr"]) * group["weight_decay"]
+
+
+def _add_pytorchs_names() -> None:
+    """Give this module all the names and submodules of `torch.optim`, so that a program changes only its imports."""
+    ours = {name: globals()[name] for name in __all__}
+    globals().update({name: value for name, value in vars(torch.optim).items() if not name.startswith("_")} | ours)
+    __all__.extend(name for name in torch.optim.__all__ if name not in ours)
+    for path, module in sys.modules.copy().items():
+        if path.startswith("torch.optim."):
+            alias = __name__ + path.removeprefix("torch.optim")
+            if replaced := ours.keys() & vars(module):  # `optim.sgd.SGD` is `optim.SGD`, as it is in PyTorch
+                names = {name: value for name, value in vars(module).items() if not name.startswith("__")}
+                module = ModuleType(alias)
+                vars(module).update(names, **{name: ours[name] for name in replaced})
+            sys.modules[alias] = module
+
+
+_add_pytorchs_names()
