@@ -252,6 +252,14 @@ def test_submodules_of_replaced_classes_have_ours_and_leave_pytorchs_alone():
         importlib.import_module("gradquorum.torch.optim.adamm")
 
 
+@pytest.mark.parametrize("name", NAMES)
+def test_import_path_does_not_end_like_one_of_pytorchs_and_the_class_keeps_its_name(name):
+    kind = getattr(optim, name)
+    assert not hasattr(torch.optim, kind.__qualname__)  # or LightningCLI refuses `--optimizer SGD` as ambiguous
+    assert getattr(optim, kind.__qualname__) is pickle.loads(f"c{optim.__name__}\n{name}\n.".encode()) is kind
+    assert kind.__name__ == name
+
+
 WITH_PYKEEN = """
 from gradquorum.torch.optim.lr_scheduler import StepLR
 from gradquorum.torch import optim

@@ -353,4 +353,15 @@ def _add_pytorchs_names() -> None:
             sys.modules[alias] = module
 
 
+def _set_distinct_paths() -> None:
+    """End each import path unlike PyTorch's: LightningCLI refuses ``--optimizer SGD`` if two subclasses' end alike.
+
+    New pickles have these paths. `__name__`, which programs log and branch on, stays PyTorch's.
+    """
+    for kind in (SGD, Adagrad, SparseAdam):
+        kind.__qualname__ = f"GradQuorum{kind.__name__}"
+        globals()[kind.__qualname__] = kind
+
+
 _add_pytorchs_names()
+_set_distinct_paths()
