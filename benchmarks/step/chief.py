@@ -156,10 +156,10 @@ class Chief:
 
         def restore() -> None:
             for name, table in tables.items():
-                values, *state = (
-                    torch.from_numpy(one).view(table.shape) for one in (table.rows, *table.state.values())
-                )
-                self._start.restore(name, values, state)
+                for part in table.parts(len(table)):
+                    shape = table.layout.spec.shape
+                    values, *state = (torch.from_numpy(part[one]).view(shape) for one in table.layout.widths)
+                    self._start.restore(name, values, state)
                 table.num_updates = 0
 
         last.update = update_and_note

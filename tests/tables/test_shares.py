@@ -6,15 +6,19 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
+from gradquorum.api.internal import spec_of
 from gradquorum.core.engine.partition import parts_of
 from gradquorum.tables import checkpoint
 from gradquorum.tables.settings import Settings, TableSpec
-from gradquorum.tables.share import Share
-from gradquorum.tables.table import Table
+from gradquorum.tables.share import Share, Slots
+from gradquorum.tables.table import TableLayout
+from gradquorum.tables.table_set import TableSet
 
 SPREADS = [(1, None), (2, None), (3, None), (8, None), (3, (4, 9)), (3, (-5, 1000))]
 OPTIMIZER = gq.optim.SparseAdam()
-SETTINGS = Settings({"emb": TableSpec((13, 2), np.dtype("float32"))}, {"emb": OPTIMIZER}, None, None)
+SPEC = TableSpec((13, 2), np.dtype("float32"))
+OPTIONS = spec_of(gq.SparseConditionalAccumulator("float32")).options
+SETTINGS = Settings({"emb": SPEC}, {"emb": OPTIMIZER}, None, None, OPTIONS)
 
 
 @pytest.mark.parametrize("num_ids", [1, 7, 64, 1001])
@@ -22,37 +26,38 @@ SETTINGS = Settings({"emb": TableSpec((13, 2), np.dtype("float32"))}, {"emb": OP
 def test_slots_of_a_shard_hold_exactly_the_ids_that_its_gradients_have(num_ids, num_shards, bounds):
     ids = np.arange(num_ids)
     for shard in range(num_shards):
-        share, ours = Share(num_ids, shard, num_shards, bounds), ids[parts_of(ids, num_shards, bounds) == shard]
-        assert share.ids(slice(0, share.num_rows)).tolist() == ids[share.find(ids)].tolist() == ours.tolist()
-        assert share.slots(ours).tolist() == list(range(share.num_rows))
-        assert bounds or share.num_rows <= math.ceil(num_ids / num_shards)
+        share, ours = Share(shard, num_shards, bounds), ids[parts_of(ids, num_shards, bounds) == shard]
+        slots = Slots(num_ids, share)
+        assert slots.ids(slice(0, len(slots))).tolist() == ids[share.find(ids)].tolist() == ours.tolist()
+        assert slots.of(ours).tolist() == list(range(len(slots)))
+        assert bounds or len(slots) <= math.ceil(num_ids / num_shards)
 
 
 def shards_of(num_shards, bounds):
-    shares = [Share(13, shard, num_shards, bounds) for shard in range(num_shards)]
-    return [{"emb": Table(np.zeros((share.num_rows, 2), np.float32), OPTIMIZER, share)} for share in shares]
+    shares = [Share(shard, num_shards, bounds) for shard in range(num_shards)]
+    return [TableSet({"emb": TableLayout(SPEC, OPTIMIZER, share)}, OPTIONS) for share in shares]
 
 
-def rows_of(table):
-    return table.share.ids(slice(0, len(table.rows)))[:, None] * [1, 100]
+def rows_of(ids):
+    return ids[:, None] * [1, 100]
 
 
 def save(folder, shards):
     def write():
-        first, *others = [checkpoint.write_tables(str(folder), tables)["emb"] for tables in shards]
+        first, *others = [checkpoint.write_tables(tables, str(folder))["emb"] for tables in shards]
         first.parts += [part for other in others for part in other.parts]
         return checkpoint.Manifest(7, {"emb": first})
 
+    rows = rows_of(np.arange(13))
     for tables in shards:
-        tables["emb"].rows[...] = rows_of(tables["emb"])
-        tables["emb"].state["exp_avg"][...] = -rows_of(tables["emb"])
+        tables["emb"].restore({"ids": np.arange(13), "rows": rows, "exp_avg": -rows, "exp_avg_sq": rows})
     checkpoint.save(str(folder), write)
 
 
 def load(folder, tables):
     with checkpoint.opened(str(folder), SETTINGS) as manifest:
-        checkpoint.verify_tables(str(folder), manifest, tables)
-        checkpoint.load_tables(str(folder), manifest, tables)
+        checkpoint.verify_tables(tables, str(folder), manifest)
+        checkpoint.load_tables(tables, str(folder), manifest)
     return tables["emb"]
 
 
@@ -60,8 +65,8 @@ def load(folder, tables):
 def test_checkpoint_of_any_shards_loads_into_any_others(tmp_path, writers):
     save(tmp_path, shards_of(*writers))
     for tables in (tables for readers in SPREADS for tables in shards_of(*readers)):
-        table = load(tmp_path, tables)
-        assert table.rows.tolist() == (-table.state["exp_avg"]).tolist() == rows_of(table).tolist()
+        for part in load(tmp_path, tables).parts(13):
+            assert part["rows"].tolist() == (-part["exp_avg"]).tolist() == rows_of(part["ids"]).tolist()
 
 
 def test_shard_reads_only_its_own_files_if_there_are_as_many_as_before(tmp_path, monkeypatch):

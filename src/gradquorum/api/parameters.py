@@ -17,9 +17,8 @@ from gradquorum.core.system.locks import new_lock, try_acquire
 from gradquorum.core.values.norms import check_max_norm
 from gradquorum.tables import settings
 from gradquorum.tables.optimizers import RowOptimizer
-from gradquorum.tables.view import Rows
-from gradquorum.targets.local_store import LocalStore
-from gradquorum.targets.store import AbstractReader, AbstractStore, Update
+from gradquorum.tables.view import AbstractReader, Rows
+from gradquorum.targets.store import AbstractStore, Update
 
 
 class Parameters:
@@ -94,13 +93,14 @@ class Parameters:
                 raise InvalidArgumentError("checkpoint_every: expected checkpoint=, a folder, beside it; got None")
         if folder is not None:
             os.makedirs(folder, exist_ok=True)
-        store = _make_store(group, settings.Settings(tables, optimizers, max_norm, folder))
+        checked = settings.Settings(tables, optimizers, max_norm, folder, spec_of(group).options)
+        store = target_of(group).make_store(checked)
         store.start(inits, seed)
         self._attach(tables, store.reader)
         self._store: AbstractStore | None = store
         self._group, self._maker = group, os.getpid()
         self._folder, self._every = folder, checkpoint_every
-        self._updating = new_lock()
+        self._updating, self._is_saved = new_lock(), True
 
     def _attach(self, tables: dict[str, settings.TableSpec], reader: AbstractReader) -> None:
         """Make this a handle that only reads."""
@@ -183,6 +183,7 @@ class Parameters:
         if not acquired:
             raise InvalidArgumentError("update: expected one at a time, and another one is at work")
         try:
+            self._is_saved = False
             record = store.update(num_required, timeout)
         finally:
             self._updating.release()
@@ -206,7 +207,7 @@ class Parameters:
             ids = settings.check_ids(f"assign: {name}", table, ids)
         shape = table.shape if ids is None else ids.shape + table.shape[1:]
         rows = settings.check_rows(f"assign: {name}: rows", shape, table.dtype, rows)
-        self._num_assigns += 1
+        self._num_assigns, self._is_saved = self._num_assigns + 1, False
         store.assign(name, ids, rows)
 
     # Checkpoints
@@ -220,7 +221,8 @@ class Parameters:
             OSError: it could not be written. The old checkpoint is unchanged.
             InvalidArgumentError: `folder` is not a path, or this handle only reads.
         """
-        self._open_store("save").save(settings.check_folder("folder", folder))
+        self._open_store("save").save(path := settings.check_folder("folder", folder))
+        self._is_saved |= path == self._folder
 
     def load(self, folder: str | os.PathLike[str]) -> None:
         """Go back to a checkpoint: restore rows and optimizer state, and set and publish its step.
@@ -234,7 +236,8 @@ class Parameters:
             OSError: it could not be read. Nothing has changed.
             ClosedError: the group is closed. Nothing has changed.
         """
-        self._open_store("load").restore(settings.check_folder("folder", folder))
+        self._open_store("load").restore(path := settings.check_folder("folder", folder))
+        self._is_saved = path == self._folder
 
     # Closing and pickling
 
@@ -247,7 +250,7 @@ class Parameters:
         """
         store = self._store if self._is_maker else None
         # A program that only read must not replace another's newer checkpoint.
-        if store is not None and self._folder is not None and not self._every and self._folder not in store.saved_in:
+        if store is not None and self._folder is not None and not self._every and not self._is_saved:
             try:
                 store.save(self._folder)
             except ParametersClosedError:  # by a load that failed
@@ -322,12 +325,3 @@ def _check_group(group: Any) -> None:
             f"group: expected an AccumulatorGroup, got {type(group).__name__}; for one table write "
             "AccumulatorGroup({'name': SparseSpec(dtype, shape)})"
         )
-
-
-def _make_store(group: AccumulatorGroup, checked: settings.Settings) -> AbstractStore:
-    target: Any = target_of(group)
-    if isinstance(target.address, str | None):
-        return LocalStore(target, spec_of(group).options, checked)
-    from gradquorum.targets.ray.client.store import ShardStore
-
-    return ShardStore(target, checked)

@@ -24,7 +24,9 @@ from gradquorum.core.checkpoint.container import CHECKSUM
 from gradquorum.core.checkpoint.files import read_arrays, sync_folder, write_arrays
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables.settings import Settings
-from gradquorum.tables.table import Table
+from gradquorum.tables.share import Slots
+from gradquorum.tables.table import Table, TableLayout, slices
+from gradquorum.tables.table_set import TableSet
 
 MANIFEST = "manifest.safetensors"
 _FORMAT = "gradquorum.parameters"
@@ -34,6 +36,7 @@ _HALF_WRITTEN = ".gradquorum-parameters.tmp"
 """Unlike the suffix of a round's file, which others may be writing in the same folder."""
 _PART_BYTES = 64_000_000 - (1 << 16)
 """The arrays of one file. The rest of its 64 MB is for the header."""
+_PIECE_BYTES = 1 << 19
 
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 
@@ -90,7 +93,7 @@ def save(folder: str, write: Callable[[], Manifest]) -> None:
             _remove_unlisted(folder)
 
 
-def write_tables(folder: str, tables: Mapping[str, Table]) -> dict[str, SavedTable]:
+def write_tables(tables: TableSet, folder: str) -> dict[str, SavedTable]:
     """Write the rows and state of tables, or of shares of them, to new files; return their entries."""
     token = secrets.token_hex(8)
     names = (f"rows-{token}-{number}.safetensors" for number in itertools.count())
@@ -98,13 +101,14 @@ def write_tables(folder: str, tables: Mapping[str, Table]) -> dict[str, SavedTab
 
 
 def _write_table(folder: str, table: Table, names: Iterator[str]) -> SavedTable:
-    share, columns = table.share, {"rows": table.rows, **table.state}
-    row_bytes = 8 + sum(array.shape[1] * array.itemsize for array in columns.values())
-    shard, parts = (share.shard, share.num_shards) if share.is_hashed else None, []
-    for slots, name in zip(table.parts(_PART_BYTES // row_bytes), names, strict=False):
-        arrays = {"ids": share.ids(slots), **{key: array[slots] for key, array in columns.items()}}
-        parts.append(Part(name, _write(folder, name, arrays, format=f"{_FORMAT}.rows"), shard))
-    return SavedTable(table.shape, table.rows.dtype.name, table.optimizer.kind, table.num_updates, parts)
+    (shape, dtype), _, share = layout = table.layout
+    shard = (share.shard, share.num_shards) if share.is_hashed else None
+    each = table.parts(_PART_BYTES // _bytes_per_id(layout))
+    parts = [
+        Part(name, _write(folder, name, arrays, format=f"{_FORMAT}.rows"), shard)
+        for arrays, name in zip(each, names, strict=False)
+    ]
+    return SavedTable(shape, dtype.name, layout.kind, table.num_updates, parts)
 
 
 def _write(folder: str, name: str, arrays: Mapping[str, NDArray[Any]], **metadata: str) -> str:
@@ -153,42 +157,42 @@ def _describe(table: tuple[tuple[int, ...], str, str] | None) -> str:
     return "no such member" if table is None else f"a table {list(table[0])} of {table[1]} with {table[2]}"
 
 
-def verify_tables(folder: str, manifest: Manifest, tables: Mapping[str, Table]) -> None:
+def verify_tables(tables: TableSet, folder: str, manifest: Manifest) -> None:
     """Check the files that these tables need, and that they have each row once. Raises like `opened`."""
     for name, table in tables.items():
-        seen, num_ids = np.zeros(math.ceil(len(table.rows) / 8), np.uint8), 0  # a bit for each slot
-        for part in _parts_for(table, manifest.tables[name]):
-            ids = _read_part(folder, part, table)["ids"]
-            slots = table.share.slots(ids[table.share.find(ids)])
-            np.bitwise_or.at(seen, slots >> 3, (1 << (slots & 7)).astype(np.uint8))
-            num_ids += len(slots)
-        num_distinct = int(np.bitwise_count(seen).sum())
-        if not num_ids == num_distinct == len(table.rows):
+        share, slots = table.layout.share, Slots(table.layout.spec.shape[0], table.layout.share)
+        seen, num_ids = np.zeros(math.ceil(len(slots) / 8), np.uint8), 0  # a bit for each slot
+        for piece in _read_pieces(folder, manifest.tables[name], table.layout):
+            found = slots.of(piece["ids"][share.find(piece["ids"])])
+            np.bitwise_or.at(seen, found >> 3, (1 << (found & 7)).astype(np.uint8))
+            num_ids += len(found)
+        if not num_ids == (num_distinct := int(np.bitwise_count(seen).sum())) == len(slots):
             raise InvalidArgumentError(
-                f"{folder}: {name}: expected each of {len(table.rows)} rows once, got {num_ids} with {num_distinct} ids"
+                f"{folder}: {name}: expected each of {len(slots)} rows once, got {num_ids} with {num_distinct} ids"
             )
 
 
-def load_tables(folder: str, manifest: Manifest, tables: Mapping[str, Table]) -> None:
+def load_tables(tables: TableSet, folder: str, manifest: Manifest) -> None:
     """Copy a verified checkpoint into the tables, inside the block of `opened`."""
     for name, table in tables.items():
-        for part in _parts_for(table, manifest.tables[name]):
-            arrays = _read_part(folder, part, table)
-            ours = table.share.find(arrays["ids"])
-            slots = table.share.slots(arrays["ids"][ours])
-            for key, array in {"rows": table.rows, **table.state}.items():
-                array[slots] = arrays[key][ours]
-            del arrays  # before the next file is read
+        for piece in _read_pieces(folder, manifest.tables[name], table.layout):
+            table.restore(piece)
         table.num_updates = manifest.tables[name].num_updates
 
 
-def _parts_for(table: Table, saved: SavedTable) -> list[Part]:
-    """Return the files that may have rows of a table's share."""
-    share = table.share
-    others = {
-        (shard, share.num_shards) for shard in range(share.num_shards) if share.is_hashed and shard != share.shard
-    }
-    return [part for part in saved.parts if part.shard not in others]
+def _read_pieces(folder: str, saved: SavedTable, layout: TableLayout) -> Iterator[dict[str, NDArray[Any]]]:
+    """Yield ids and columns from the files that may have rows of a share. As small copies, they keep no file alive."""
+    share = layout.share
+    for part in saved.parts:
+        if not (share.is_hashed and part.shard and part.shard[1] == share.num_shards and part.shard[0] != share.shard):
+            arrays = _read_part(folder, part, layout)
+            for rows in slices(len(arrays["ids"]), _PIECE_BYTES // _bytes_per_id(layout)):
+                yield {key: array[rows].copy() for key, array in arrays.items()}
+            del arrays  # before the next file is read
+
+
+def _bytes_per_id(layout: TableLayout) -> int:
+    return 8 + sum(layout.widths.values()) * layout.spec.dtype.itemsize
 
 
 def _read_manifest(folder: str) -> Manifest:
@@ -208,7 +212,7 @@ def _read_manifest(folder: str) -> Manifest:
         ) from error
 
 
-def _read_part(folder: str, part: Part, table: Table) -> dict[str, NDArray[Any]]:
+def _read_part(folder: str, part: Part, layout: TableLayout) -> dict[str, NDArray[Any]]:
     path = os.path.join(folder, part.file)
     try:
         arrays, metadata = read_arrays(path)
@@ -217,14 +221,14 @@ def _read_part(folder: str, part: Part, table: Table) -> dict[str, NDArray[Any]]
     if metadata[CHECKSUM] != part.checksum:
         raise InvalidArgumentError(f"{path}: expected the file that the manifest lists, got another: it is damaged")
     ids = arrays.get("ids", np.empty(0))
-    columns = {"rows": table.rows, **table.state}
-    expected = {key: ((ids.size, array.shape[1]), array.dtype) for key, array in columns.items()}
+    shape, dtype = layout.spec
+    expected = {key: ((ids.size, width), dtype) for key, width in layout.widths.items()}
     fits = {key: (array.shape, array.dtype) for key, array in arrays.items()} == {
         "ids": ((ids.size,), np.int64),
         **expected,
     }
-    if not fits or (ids.size and not 0 <= ids.min() <= ids.max() < table.shape[0]):
-        raise InvalidArgumentError(f"{path}: expected ids and rows of a table {list(table.shape)}, got other arrays")
+    if not fits or (ids.size and not 0 <= ids.min() <= ids.max() < shape[0]):
+        raise InvalidArgumentError(f"{path}: expected ids and rows of a table {list(shape)}, got other arrays")
     return arrays
 
 

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 from gradquorum.core.inputs.arrays import as_index_vector, as_values
 from gradquorum.core.inputs.frameworks import is_torch
-from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
+from gradquorum.core.inputs.specs import DenseSpec, Options, SparseSpec
 from gradquorum.tables.initializers import Initializer
 from gradquorum.tables.optimizers import RowOptimizer
 
@@ -32,6 +32,8 @@ class Settings(NamedTuple):
     max_norm: float | None
     folder: str | None
     """That of `checkpoint=`."""
+    options: Options
+    """Those of the group: its engine and threads step the tables, too."""
 
 
 Init = Initializer | NDArray[Any] | None

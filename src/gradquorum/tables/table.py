@@ -3,78 +3,114 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.engine.interface import AbstractEngine
 from gradquorum.core.engine.partition import ALIGNMENT
+from gradquorum.core.engine.row_updates import RowUpdate
 from gradquorum.tables.initializers import Initializer
 from gradquorum.tables.optimizers import RowOptimizer
-from gradquorum.tables.share import Share
+from gradquorum.tables.settings import TableSpec
+from gradquorum.tables.share import Share, Slots
 
 _DRAWN_AT_ONCE = 1 << 14
 """Numbers: the temporaries of so many stay in the cache."""
 
 
+class TableLayout(NamedTuple):
+    """All that it takes to make a table."""
+
+    spec: TableSpec
+    optimizer: RowOptimizer | None = None
+    """None for a table that is only read."""
+    share: Share = Share()
+
+    @property
+    def kind(self) -> str:
+        """The name of the optimizer in checkpoints."""
+        return "" if self.optimizer is None else self.optimizer.kind
+
+    @property
+    def widths(self) -> dict[str, int]:
+        """The numbers that each id has, by column: its `rows`, and the optimizer's state."""
+        width, optimizer = math.prod(self.spec.shape[1:]), self.optimizer
+        state = {} if optimizer is None else dict.fromkeys(optimizer.state_names, 1 if optimizer.is_rowwise else width)
+        return {"rows": width, **state}
+
+    @property
+    def num_bytes(self) -> int:
+        """The memory of all columns."""
+        return len(Slots(self.spec.shape[0], self.share)) * sum(self.widths.values()) * self.spec.dtype.itemsize
+
+
 class Table:
-    """The rows of one member, or a shard's share of them, and the state of their optimizer.
+    """The rows of one member, or a shard's share of them, and the state of their optimizer. Callers know only ids.
 
     Attributes:
-        shape: that of the whole table, `[rows, *row]`.
-        share: the ids whose rows are here.
-        rows: the parameters as a matrix, `[slots, width]`.
-        state: the optimizer's matrices by name, with one row for each slot.
+        layout: what it was made from. Its optimizer may be replaced by another of the same kind.
         num_updates: the updates so far; Adam's t.
     """
 
-    def __init__(self, values: NDArray[Any], optimizer: RowOptimizer, share: Share | None = None) -> None:
-        """Take over an array, contiguous and `[slots, *row]`, and make the optimizer's state for it."""
-        self.optimizer = optimizer
-        self.share = share or Share(len(values))
-        self.shape = (self.share.num_ids, *values.shape[1:])
-        self.rows = as_matrix(values)
-        state_shape = len(values), 1 if optimizer.is_rowwise else self.rows.shape[1]
-        num_bytes = math.prod(state_shape) * values.itemsize
-        self.state = {
-            name: np.ndarray(state_shape, values.dtype, aligned_zeros(num_bytes)) for name in optimizer.state_names
-        }
-        for array in self.state.values() if optimizer.initial_state else ():
-            array.fill(optimizer.initial_state)
-        self.num_updates = 0
+    def __init__(self, layout: TableLayout, engine: AbstractEngine, memory: NDArray[np.uint8] | None = None) -> None:
+        """Make rows of zeros, or take those at the start of `memory`."""
+        self.layout, self.num_updates = layout, 0
+        self._engine, self._slots = engine, Slots(layout.spec.shape[0], layout.share)
+        self._columns: dict[str, NDArray[Any]] = {}
+        for name, width in layout.widths.items():
+            if memory is None or name != "rows":
+                memory = aligned_zeros(len(self) * width * layout.spec.dtype.itemsize)
+            self._columns[name] = np.ndarray((len(self), width), layout.spec.dtype.name, memory)
+        self._rows, self._state = self._columns["rows"], tuple(self._columns.values())[1:]
+        for array in self._state:
+            if first := layout.optimizer and layout.optimizer.initial_state:  # zeros that are not written cost nothing
+                array.fill(first)
 
-    @staticmethod
-    def num_bytes(shape: tuple[int, ...], dtype: np.dtype[Any], optimizer: RowOptimizer) -> int:
-        """Return the memory that a table of that shape takes with its state."""
-        state_size = shape[0] if optimizer.is_rowwise else math.prod(shape)
-        return (math.prod(shape) + len(optimizer.state_names) * state_size) * dtype.itemsize
+    def __len__(self) -> int:
+        return len(self._slots)
+
+    def lookup(self, ids: NDArray[np.int64] | None) -> NDArray[Any]:
+        """Return copies of rows, `[*ids.shape, *row]`; for None, all that are here."""
+        row = self.layout.spec.shape[1:]
+        if ids is None:
+            return self._rows.reshape(len(self), *row).copy()
+        # On one thread: the other cores have workers of their own.
+        return self._engine.gather_rows(self._rows, self._slots.of(ids.ravel()), 1).reshape(ids.shape + row)
+
+    def assign(self, ids: NDArray[np.int64] | None, rows: NDArray[Any]) -> None:
+        """Replace rows, or with None all that are here. The optimizer's state stays."""
+        self._rows.reshape(len(self), *self.layout.spec.shape[1:])[... if ids is None else self._slots.of(ids)] = rows
 
     def draw(self, initializer: Initializer, seed: int, member: str) -> None:
         """Fill all rows with their initial values."""
-        width = self.rows.shape[1]
-        for part in self.parts(_DRAWN_AT_ONCE // max(width, 1)):
-            self.rows[part] = initializer.draw(seed, member, self.share.ids(part), width)
+        for part in self.parts(_DRAWN_AT_ONCE // max(self._rows.shape[1], 1)):
+            part["rows"][...] = initializer.draw(seed, member, part["ids"], self._rows.shape[1])
 
-    def parts(self, num_rows: int) -> Iterator[slice]:
-        """Yield the slots in slices of at most so many, and of at least one."""
-        size = max(num_rows, 1)
-        return (slice(start, min(start + size, len(self.rows))) for start in range(0, len(self.rows), size))
-
-    def update(
-        self,
-        engine: AbstractEngine,
-        lr: float,
-        indices: NDArray[np.int64] | None,
-        values: NDArray[Any],
-        num_threads: int | None,
-    ) -> None:
-        """Step the rows of a merged gradient; without `indices` it is dense."""
-        step = self.optimizer.row_update(lr, self.num_updates + 1, dense=indices is None)
-        slots = None if indices is None else self.share.slots(indices)
-        engine.update_rows(step, self.rows, tuple(self.state.values()), slots, as_matrix(values), num_threads)
+    def update(self, step: RowUpdate, ids: NDArray[np.int64] | None, values: NDArray[Any], threads: int | None) -> None:
+        """Step the rows of a merged gradient; without `ids` it is dense."""
+        slots = None if ids is None else self._slots.of(ids)
+        self._engine.update_rows(step, self._rows, self._state, slots, as_matrix(values), threads)
         self.num_updates += 1
+
+    def parts(self, num_rows: int) -> Iterator[dict[str, NDArray[Any]]]:
+        """Yield all `ids` with their columns, at most so many at a time. The arrays may be the table's memory."""
+        for slots in slices(len(self), num_rows):
+            yield {"ids": self._slots.ids(slots), **{name: array[slots] for name, array in self._columns.items()}}
+
+    def restore(self, part: Mapping[str, NDArray[Any]]) -> None:
+        """Copy in what `parts` has given, of any shard. Ids of other shares are left out."""
+        ours = self.layout.share.find(part["ids"])
+        slots = self._slots.of(part["ids"][ours])
+        for name, array in self._columns.items():
+            array[slots] = part[name][ours]
+
+
+def slices(length: int, size: int) -> Iterator[slice]:
+    """Cut a length into slices of at most that size, and of at least one."""
+    return (slice(start, min(start + max(size, 1), length)) for start in range(0, length, max(size, 1)))
 
 
 def as_matrix(values: NDArray[Any]) -> NDArray[Any]:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import math
 import os
+from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -12,11 +12,11 @@ from numpy.typing import NDArray
 
 from gradquorum.core.engine.partition import ALIGNMENT, aligned
 from gradquorum.core.errors import ClosedError, ParametersClosedError, UnavailableError
+from gradquorum.core.inputs.specs import Options
 from gradquorum.core.system.memfd import MemoryFile, MemoryHandle
-from gradquorum.tables.table import aligned_zeros
-
-Layout = Mapping[str, tuple[tuple[int, ...], np.dtype[Any]]]
-"""The shape and dtype of each table."""
+from gradquorum.tables.settings import TableSpec
+from gradquorum.tables.table import TableLayout, aligned_zeros
+from gradquorum.tables.table_set import TableSet, Wanted
 
 
 class Rows(Mapping[str, NDArray[Any]]):
@@ -48,31 +48,51 @@ class Rows(Mapping[str, NDArray[Any]]):
         return f"Rows({ {name: array.shape for name, array in self._arrays.items()} }; step={self.step})"
 
 
+class AbstractReader(ABC):
+    """Reads the tables. It can be pickled wherever their group can."""
+
+    @property
+    @abstractmethod
+    def step(self) -> int:
+        """The step of the tables, or the last one known; never raises."""
+
+    @abstractmethod
+    def lookup(self, ids: Wanted, timeout: float | None) -> Rows:
+        """Return copies of rows."""
+
+
 class _Shared(NamedTuple):
     memory: MemoryFile
     maker: MemoryHandle
     """The memory as the process that updates has it, for as long as that lives."""
 
 
-class TableView:
-    """Tables of zeros, behind two words that only their maker writes: the step, and whether it has closed them.
+class TableView(AbstractReader):
+    """Tables that are read in place and without a lock, behind two words: the step, and whether they are closed.
 
     Attributes:
-        arrays: the tables by member, `[rows, *row]`.
+        tables: only their maker has the optimizers' state, and only it writes them and the words.
     """
 
-    def __init__(self, layout: Layout, shared: _Shared | None = None) -> None:
-        self._layout, self._shared, self._process = layout, shared, os.getpid()
-        offsets, num_bytes = _offsets(layout)
+    def __init__(self, layouts: Mapping[str, TableLayout], options: Options, shared: _Shared | None = None) -> None:
+        self._specs = {name: layout.spec for name, layout in layouts.items()}
+        self._options, self._shared, self._process = options, shared, os.getpid()
+        offsets, num_bytes = _offsets(layouts)
         memory = aligned_zeros(num_bytes) if shared is None else np.frombuffer(shared.memory.map, np.uint8)
         self._words = np.ndarray(2, np.int64, memory)
-        self.arrays = {name: np.ndarray(*layout[name], memory, offset) for name, offset in offsets.items()}
+        self.tables = TableSet(layouts, options, {name: memory[offset:] for name, offset in offsets.items()})
 
     @classmethod
-    def in_shared_memory(cls, layout: Layout) -> TableView:
+    def in_shared_memory(cls, layouts: Mapping[str, TableLayout], options: Options) -> TableView:
         """Return one that other processes can unpickle."""
-        memory = MemoryFile.create(_offsets(layout)[1])
-        return cls(layout, _Shared(memory, memory.handle()))
+        memory = MemoryFile.create(_offsets(layouts)[1])
+        return cls(layouts, options, _Shared(memory, memory.handle()))
+
+    def lookup(self, ids: Wanted, timeout: float | None) -> Rows:
+        """Return copies of rows."""
+        self.check()
+        step = self.step  # before the rows
+        return Rows(self.tables.lookup(ids), step)
 
     @property
     def step(self) -> int:
@@ -110,13 +130,13 @@ class TableView:
                 "the Parameters of a local group live in their process and cannot be pickled; to share them with other "
                 "processes, make the group with target=, the address of a gradquorum.Server"
             )
-        return _attach, (dict(self._layout), tuple(self._shared.maker))
+        return _attach, (self._specs, self._options, tuple(self._shared.maker))
 
 
-def _attach(layout: Layout, maker: tuple[Any, ...]) -> TableView:
-    handle = MemoryHandle(*maker)
+def _attach(specs: Mapping[str, TableSpec], options: Options, maker: tuple[Any, ...]) -> TableView:
+    handle, layouts = MemoryHandle(*maker), {name: TableLayout(spec) for name, spec in specs.items()}
     try:
-        return TableView(layout, _Shared(MemoryFile.attach(handle, _offsets(layout)[1]), handle))
+        return TableView(layouts, options, _Shared(MemoryFile.attach(handle, _offsets(layouts)[1]), handle))
     except UnavailableError as error:
         raise UnavailableError(
             f"process {handle.process}, which made these parameters, has closed them or died; keep them open there "
@@ -124,10 +144,10 @@ def _attach(layout: Layout, maker: tuple[Any, ...]) -> TableView:
         ) from error
 
 
-def _offsets(layout: Layout) -> tuple[dict[str, int], int]:
-    """Return where each table begins, and where the last one ends."""
+def _offsets(layouts: Mapping[str, TableLayout]) -> tuple[dict[str, int], int]:
+    """Return where the rows of each table begin, and where the last end."""
     offsets, end = {}, ALIGNMENT
-    for name, (shape, dtype) in layout.items():
+    for name, layout in layouts.items():
         offsets[name] = end
-        end += aligned(math.prod(shape) * dtype.itemsize)
+        end += aligned(TableLayout(layout.spec).num_bytes)
     return offsets, end

@@ -5,7 +5,7 @@ from __future__ import annotations
 import concurrent.futures
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from numpy.typing import NDArray
 
@@ -14,6 +14,10 @@ from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.inputs.validation import CheckedGradient
 from gradquorum.core.rounds.records import ApplyOptions, Merged
 from gradquorum.core.values.receipts import ApplyReceipt
+
+if TYPE_CHECKING:  # most programs need no tables
+    from gradquorum.tables.settings import Settings
+    from gradquorum.targets.store import AbstractStore
 
 T = TypeVar("T")
 
@@ -36,6 +40,8 @@ class AbstractTarget(ABC):
     """Number of workers that were already live when this handle was opened, as after a restart of the chief."""
     is_inheritable = False
     """Whether a forked child can attach to the round again: see `InheritedTarget`."""
+    keeps_tables = False
+    """Whether the tables of `Parameters` live with the round, outlive their chief, and publish their own steps."""
 
     @abstractmethod
     def apply(self, gradients: CheckedGradient, options: ApplyOptions) -> ApplyReceipt:
@@ -86,6 +92,12 @@ class AbstractTarget(ABC):
     @abstractmethod
     def load_state(self, state: Mapping[str, Any]) -> None:
         """Restore a result of `state`. The round must hold no gradient."""
+
+    def make_store(self, settings: Settings) -> AbstractStore:
+        """Return the place for the tables of this round's `Parameters`; unless it `keeps_tables`, this process."""
+        from gradquorum.targets.local_store import LocalStore
+
+        return LocalStore(self.take, self.control, settings, is_shared=self.address is not None)
 
     @abstractmethod
     def close(self, for_all: bool) -> int: ...

@@ -11,10 +11,8 @@ from numpy.typing import NDArray
 
 from gradquorum.core.errors import InvalidArgumentError, ResourceExhaustedError
 from gradquorum.tables.settings import Init
-from gradquorum.tables.view import Rows
-
-Wanted = Mapping[str, NDArray[np.int64] | None]
-"""The ids to look up, by member; None for all."""
+from gradquorum.tables.table_set import Wanted
+from gradquorum.tables.view import AbstractReader, Rows
 
 
 class Update(NamedTuple):
@@ -31,25 +29,10 @@ class Update(NamedTuple):
     workers: tuple[int | str, ...]
 
 
-class AbstractReader(ABC):
-    """Reads the tables. It can be pickled wherever their group can."""
-
-    @property
-    @abstractmethod
-    def step(self) -> int:
-        """The step of the tables, or the last one known; never raises."""
-
-    @abstractmethod
-    def lookup(self, ids: Wanted, timeout: float | None) -> Rows:
-        """Return copies of rows."""
-
-
 class AbstractStore(ABC):
     """Changes the tables, for the process that made them. All methods may be called from any thread."""
 
     reader: AbstractReader
-    saved_in: set[str]
-    """The folders that the tables have not changed since they were saved to or loaded from."""
 
     @abstractmethod
     def start(self, inits: Mapping[str, Init], seed: int) -> None:

@@ -13,14 +13,13 @@ from gradquorum.core.engine.records import DenseParts, SparseParts
 from gradquorum.core.errors import ClosedError, GradQuorumError, ResourceExhaustedError, UnavailableError
 from gradquorum.core.host.reducers import make_reducers
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
-from gradquorum.core.values.norms import Norm, norm_of
+from gradquorum.tables.table_set import Wanted, norm_of
 from gradquorum.targets.ray.cluster import actor_id, find_actor, runtime_context
 from gradquorum.targets.ray.protocol.codec import unpack_plans, unpack_rows
 from gradquorum.targets.ray.protocol.messages import Entry, Failure, Key, Plan, RollbackPoint, Rows, Stamp, Void
 from gradquorum.targets.ray.protocol.parameters import Order, TableStatus
 from gradquorum.targets.ray.protocol.sharding import dense_shard
 from gradquorum.targets.ray.tables import ShardTables
-from gradquorum.targets.store import Wanted
 
 R = TypeVar("R")
 Logs = Iterator[tuple[Plan, list[Any]]]
@@ -40,7 +39,7 @@ class Shard:
     """
 
     def __init__(self, spec: RoundSpec, index: int, num_shards: int, owner: tuple[str, str] | None = None) -> None:
-        self._specs = tuple(spec.members.values())
+        self._names, self._specs = tuple(spec.members), tuple(spec.members.values())
         self._index = index
         self._dtypes = [member.dtype for member in self._specs]
         self._reducers = make_reducers(spec)
@@ -54,7 +53,7 @@ class Shard:
         self._held: dict[Key, dict[int, Any]] = {}
         """By key and member: `Rows`, or a block of this engine's that was compacted."""
         self._ended_sessions: set[bytes] = set()
-        self._tables = ShardTables(spec, index, num_shards)
+        self._tables = ShardTables(spec, index)
         self._ending = None if owner is None else asyncio.ensure_future(_end_after(*owner, self._tables))
 
     # Recovery
@@ -131,12 +130,7 @@ class Shard:
 
     async def norm(self, incarnation: int, plans: Sequence[Plan]) -> Any:
         """Return the norm of this shard's part of a merged round."""
-
-        def norm(logs: Logs) -> Norm:
-            here = [member for member in self._merged(logs) if member is not None]
-            return Norm.of(norm_of(member[1] if isinstance(member, tuple) else member) for member in here)
-
-        return await self._work(incarnation, plans, norm)
+        return await self._work(incarnation, plans, lambda logs: norm_of(self._merged(logs)))
 
     async def on_tables(self, method: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
         """Call a method of `ShardTables`."""
@@ -149,7 +143,8 @@ class Shard:
 
     async def merge(self, incarnation: int, plans: Sequence[Plan]) -> Any:
         """Merge the plans, and return a result for each member; None for a dense member on another shard."""
-        return await self._work(incarnation, plans, lambda logs: list(self._merged(logs)))
+        names = [self._names[plan.member] for plan in plans]
+        return await self._work(incarnation, plans, lambda logs: list(map(dict(self._merged(logs)).get, names)))
 
     async def merge_remotely(self, incarnation: int, plans: Sequence[Plan]) -> tuple[Any, Any]:
         """Like `merge`, with two returns: the error, if any, and the results, which can then stay on this node."""
@@ -254,10 +249,11 @@ class Shard:
             return reducer.block(found.indices, found.values, weight=entry.weight, lend=True)
         return found
 
-    def _merged(self, logs: Logs) -> Iterator[Any]:
+    def _merged(self, logs: Logs) -> Iterator[tuple[str, Any]]:
+        """Yield the members that have rows here, each with its merged gradient."""
         for plan, blocks in logs:
-            is_mine = self._is_mine[plan.member]
-            yield self._reducers[plan.member].merge(blocks, plan.shape, plan.num_gradients) if is_mine else None
+            if self._is_mine[member := plan.member]:
+                yield self._names[member], self._reducers[member].merge(blocks, plan.shape, plan.num_gradients)
 
 
 async def _end_after(shared_name: str, coordinator_id: str, tables: ShardTables) -> None:

@@ -4,27 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import socket
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
-from gradquorum.core.engine import get_engine
 from gradquorum.core.errors import DeadlineExceededError, InvalidArgumentError, ParametersClosedError, parameters_lost
-from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
+from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.system.memory import available_bytes
-from gradquorum.core.values import norms
 from gradquorum.tables import checkpoint
-from gradquorum.tables.initializers import Initializer
-from gradquorum.tables.share import Share
-from gradquorum.tables.table import Table, aligned_zeros, as_matrix
+from gradquorum.tables.table_set import TableSet, Wanted
 from gradquorum.targets.ray.protocol.messages import Stamp
 from gradquorum.targets.ray.protocol.parameters import Layout, Order, TableStatus, Version
-from gradquorum.targets.ray.protocol.sharding import dense_shard
-from gradquorum.targets.store import Wanted
 
 R = TypeVar("R")
 
@@ -39,12 +32,10 @@ class ShardTables:
         status: what the coordinator asks for after a failure.
     """
 
-    def __init__(self, spec: RoundSpec, index: int, num_shards: int) -> None:
-        self._spec, self._index, self._num_shards = spec, index, num_shards
-        self._names = tuple(spec.members)
-        self._engine = get_engine(spec.options.engine)
+    def __init__(self, spec: RoundSpec, index: int) -> None:
+        self._spec, self._index = spec, index
         self.status = TableStatus()
-        self._tables: dict[str, Table] | None = None
+        self._tables: TableSet | None = None
         self._stamp: Stamp = (0, 0)
         self._is_round_over = False
         self._makers: dict[bytes, asyncio.Future[None]] = {}
@@ -59,7 +50,7 @@ class ShardTables:
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
 
-    def _allocated(self) -> dict[str, Table]:
+    def _allocated(self) -> TableSet:
         if self._tables is None:
             raise parameters_lost()
         return self._tables
@@ -80,7 +71,7 @@ class ShardTables:
     async def lookup(
         self, ids: Wanted, stamp: Stamp, timeout: float | None, waits_for_maker: bool
     ) -> tuple[Version, dict[str, NDArray[Any]]]:
-        """Return rows as matrices, once the update with that stamp is made.
+        """Return rows, once the update with that stamp is made.
 
         With `waits_for_maker` it also waits while tables are being loaded, or are lost and will be.
         """
@@ -93,12 +84,7 @@ class ShardTables:
                 raise DeadlineExceededError(
                     f"lookup: shard {self._index} is still being updated or restored after {timeout} s", have=0, need=1
                 ) from None
-        version, tables, rows = self._whole(), self._allocated(), {}
-        for name, wanted in ids.items():
-            table = tables[name]
-            slots = np.arange(len(table.rows)) if wanted is None else table.share.slots(wanted)
-            rows[name] = self._engine.gather_rows(table.rows, slots, 1)
-        return version, rows
+        return self._whole(), self._allocated().lookup(ids)
 
     def _must_wait(self, stamp: Stamp, waits_for_maker: bool) -> bool:
         status = self.status
@@ -117,17 +103,12 @@ class ShardTables:
         self._set()
         return self.status
 
-    def update(self, order: Order, merged: Iterable[Any]) -> None:
+    def update(self, order: Order, gradients: Iterable[tuple[str, Any]]) -> None:
         """Step the tables by the merged members of an order's plans. If that fails, they are no longer whole."""
-        version, tables = self._whole(), self._allocated()
-        self._stamp = order.stamp
+        version, tables, self._stamp = self._whole(), self._allocated(), order.stamp
         self._set(version=None)
-        for plan, member in zip(order.plans, merged, strict=True):
-            if member is not None:
-                indices, values = member[:2] if isinstance(member, tuple) else (None, member)
-                values = values if order.factor is None else norms.scale(values, order.factor)
-                table = tables[self._names[plan.member]]
-                table.update(self._engine, order.rates[plan.member], indices, values, self._spec.options.num_threads)
+        for write in tables.prepare(gradients, dict(zip(self._spec.members, order.rates, strict=False)), order.factor):
+            write()
         self._set(version=version._replace(step=order.step), last_update=order.update)
 
     async def get_status(self) -> TableStatus:
@@ -147,22 +128,9 @@ class ShardTables:
 
     # Makers
 
-    async def memory(self, layout: Layout) -> tuple[str, int, int]:
-        """Return the name of this machine, the bytes that the tables would take here, and those that are left."""
-        needed = 0
-        for name, share in self._shares(layout).items():
-            shape, dtype = layout.tables[name]
-            needed += Table.num_bytes((share.num_rows, *shape[1:]), dtype, layout.optimizers[name])
-        return socket.gethostname(), needed, available_bytes()
-
-    def _shares(self, layout: Layout) -> dict[str, Share]:
-        shares = {}
-        for number, (name, table) in enumerate(layout.tables.items()):
-            if isinstance(self._spec.members[name], SparseSpec):
-                shares[name] = Share(table.shape[0], self._index, self._num_shards, layout.bounds)
-            elif dense_shard(number, self._num_shards) == self._index:
-                shares[name] = Share(table.shape[0])
-        return shares
+    async def memory(self) -> tuple[str, int]:
+        """Return the name of this machine, and the bytes that it has left."""
+        return socket.gethostname(), available_bytes()
 
     async def join(self, maker: bytes, keepalive: list[Any], layout: Layout, is_recoverable: bool) -> None:
         """Register a maker and its settings. Unless the tables are whole, make new ones of zeros for it to fill.
@@ -171,26 +139,18 @@ class ShardTables:
         """
         if self.status.version is None:
             self._tables = None
-            self._tables = await self._in_thread(self._allocate, layout)
+            self._tables = await self._in_thread(TableSet, layout, self._spec.options)
         for name, table in self._allocated().items():
-            if table.optimizer.kind != layout.optimizers[name].kind:
+            if table.layout.kind != layout[name].kind:
                 raise InvalidArgumentError(
-                    f"optimizer: {name}: expected {table.optimizer.kind}, as in the Parameters that this group has "
-                    f"already, got {layout.optimizers[name].kind}; close those first, or make another group"
+                    f"optimizer: {name}: expected {table.layout.kind}, as in the Parameters that this group has "
+                    f"already, got {layout[name].kind}; close those first, or make another group"
                 )
         for name, table in self._allocated().items():
-            table.optimizer = layout.optimizers[name]
+            table.layout = layout[name]
         if maker not in self._makers:
             self._makers[maker] = asyncio.ensure_future(self._leave_with(maker, keepalive[0]))
         self._set(is_closed=False, is_recoverable=is_recoverable)
-
-    def _allocate(self, layout: Layout) -> dict[str, Table]:
-        tables = {}
-        for name, share in self._shares(layout).items():
-            shape, dtype = (share.num_rows, *layout.tables[name].shape[1:]), layout.tables[name].dtype
-            values = np.ndarray(shape, dtype.name, aligned_zeros(math.prod(shape) * dtype.itemsize))
-            tables[name] = Table(values, layout.optimizers[name], share)
-        return tables
 
     async def _leave_with(self, maker: bytes, keepalive: Any) -> None:
         from ray.exceptions import RayError
@@ -208,23 +168,17 @@ class ShardTables:
             self._tables, self.status = None, TableStatus(is_closed=True)
         self._set()
 
-    async def draw(self, initializers: Mapping[str, Initializer], seed: int) -> None:
-        """Fill the tables that have an initializer."""
-        for name, table in self._allocated().items():
-            if name in initializers:
-                await self._in_thread(table.draw, initializers[name], seed, name)
+    async def work(self, function: Callable[..., R], *arguments: Any) -> R:
+        """Call a function of the tables in a thread."""
+        return await self._in_thread(function, self._allocated(), *arguments)
 
     async def assign(self, name: str, ids: NDArray[np.int64], rows: NDArray[Any]) -> None:
-        table = self._allocated()[name]
-        table.rows[table.share.slots(ids)] = as_matrix(rows)
-
-    async def verify(self, folder: str, manifest: checkpoint.Manifest) -> None:
-        await self._in_thread(checkpoint.verify_tables, folder, manifest, self._allocated())
+        self._allocated()[name].assign(ids, rows)
 
     async def load(self, folder: str, manifest: checkpoint.Manifest) -> None:
         """Copy a checkpoint into the tables, which are not whole until `commit`."""
         self._set(version=None)
-        await self._in_thread(checkpoint.load_tables, folder, manifest, self._allocated())
+        await self.work(checkpoint.load_tables, folder, manifest)
 
     async def commit(self, version: Version) -> None:
         """Declare the tables whole."""
@@ -234,7 +188,7 @@ class ShardTables:
     async def save(self, folder: str) -> tuple[Version, dict[str, checkpoint.SavedTable]]:
         """Write this shard's files of a checkpoint."""
         version = self._whole()
-        saved = await self._in_thread(checkpoint.write_tables, folder, self._allocated())
+        saved = await self.work(checkpoint.write_tables, folder)
         if self._whole() != version:
             raise parameters_lost()  # an update came between, after the coordinator's restart; the maker tries again
         return version, saved

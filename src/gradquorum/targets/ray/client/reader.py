@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -20,15 +20,18 @@ from gradquorum.core.errors import (
     parameters_lost,
 )
 from gradquorum.core.system.clock import Deadline, monotonic
+from gradquorum.tables.optimizers import RowOptimizer
 from gradquorum.tables.settings import TableSpec
-from gradquorum.tables.view import Rows
+from gradquorum.tables.share import Share
+from gradquorum.tables.table import TableLayout, as_matrix, slices
+from gradquorum.tables.table_set import Wanted
+from gradquorum.tables.view import AbstractReader, Rows
 from gradquorum.targets.coalescing import is_coalesced
 from gradquorum.targets.ray.client.calls import Caller, raise_unless_lost
 from gradquorum.targets.ray.client.session import stamp_seen
 from gradquorum.targets.ray.cluster import connected_ray, find_actor
-from gradquorum.targets.ray.protocol.parameters import Version
+from gradquorum.targets.ray.protocol.parameters import Layout, Version
 from gradquorum.targets.ray.protocol.sharding import owned_copy
-from gradquorum.targets.store import AbstractReader, Wanted
 
 _PIECE_BYTES = 1 << 24
 """A whole table travels in pieces of this size, since Ray's object store may be much smaller than it."""
@@ -48,6 +51,15 @@ class Placement(NamedTuple):
     """The shard of each dense member."""
     bounds: tuple[int, ...] | None
 
+    def layout(self, shard: int, optimizers: Mapping[str, RowOptimizer]) -> Layout:
+        """Return the tables of a shard: its share of each sparse member, and some dense ones whole."""
+        share = Share(shard, len(self.shard_names), self.bounds)
+        return {
+            name: TableLayout(spec, optimizers[name], Share() if name in self.homes else share)
+            for name, spec in self.tables.items()
+            if self.homes.get(name, shard) == shard
+        }
+
     def route(self, name: str, ids: NDArray[np.int64]) -> list[tuple[int, Any]]:
         """Return the shards that hold any of these ids, each with the positions of its own."""
         num_shards = len(self.shard_names)
@@ -61,8 +73,7 @@ class Placement(NamedTuple):
     def pieces(self, name: str, num_rows: int) -> Iterator[slice]:
         """Cut so many rows of a table into slices that one call may carry."""
         shape, dtype = self.tables[name]
-        size = max(_PIECE_BYTES // (8 + math.prod(shape[1:]) * dtype.itemsize), 1)
-        return (slice(start, min(start + size, num_rows)) for start in range(0, num_rows, size))
+        return slices(num_rows, _PIECE_BYTES // (8 + math.prod(shape[1:]) * dtype.itemsize))
 
 
 class ShardReader(AbstractReader):
@@ -122,7 +133,7 @@ class ShardReader(AbstractReader):
         arrays = {}
         for name, (route, inverse) in routes.items():
             shape, wanted = placement.tables[name].shape, ids[name]
-            rows = self._joined(name, [(positions, answers[shard][1][name]) for shard, positions in route], inverse)
+            rows = self._joined(name, [(at, as_matrix(answers[shard][1][name])) for shard, at in route], inverse)
             arrays[name] = rows.reshape(shape if wanted is None else wanted.shape + shape[1:])
         return arrays, min(version.step for version, _ in answers.values())
 

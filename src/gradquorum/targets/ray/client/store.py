@@ -19,7 +19,6 @@ from numpy.typing import NDArray
 
 from gradquorum.core.errors import (
     ClosedError,
-    DeadlineExceededError,
     GradQuorumError,
     ParametersClosedError,
     ParametersLostError,
@@ -27,22 +26,24 @@ from gradquorum.core.errors import (
     parameters_lost,
 )
 from gradquorum.core.host.control import BindParameters, GlobalStep
-from gradquorum.core.inputs.specs import DenseSpec
+from gradquorum.core.inputs.specs import DenseSpec, RoundSpec
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.system.signals import HeldSignals
 from gradquorum.tables import checkpoint
 from gradquorum.tables.initializers import Initializer
 from gradquorum.tables.settings import Init, Settings
+from gradquorum.tables.table_set import TableSet, Wanted
 from gradquorum.tables.view import Rows
+from gradquorum.targets.interface import AbstractTarget
 from gradquorum.targets.ray.client.calls import Caller, raise_unless_lost
 from gradquorum.targets.ray.client.reader import Placement, ShardReader
-from gradquorum.targets.ray.client.session import release_later
-from gradquorum.targets.ray.client.target import RayTarget
+from gradquorum.targets.ray.client.session import Client, release_later
+from gradquorum.targets.ray.client.take import Taker
 from gradquorum.targets.ray.cluster import actor_id, shard_name
 from gradquorum.targets.ray.protocol.parameters import Layout, TableStatus, Version
 from gradquorum.targets.ray.protocol.sharding import dense_shard
 from gradquorum.targets.ray.tables import ShardTables
-from gradquorum.targets.store import AbstractStore, Update, Wanted, check_fit
+from gradquorum.targets.store import AbstractStore, Update, check_fit
 
 R = TypeVar("R")
 
@@ -55,17 +56,26 @@ _logger = logging.getLogger("gradquorum")
 class _Maker(Caller):
     """A maker's registration with the shards, and its calls to their tables."""
 
-    def __init__(self, shared_name: str, shards: tuple[Any, ...]) -> None:
+    def __init__(self, shared_name: str, shards: tuple[Any, ...], layouts: list[Layout], is_recoverable: bool) -> None:
         super().__init__()
         self.token = secrets.token_bytes(16)
-        self._shared_name, self._shards = shared_name, shards
+        self._shared_name, self._shards, self._layouts = shared_name, shards, layouts
+        self._is_recoverable = is_recoverable
 
-    def join(self, layout: Layout, is_recoverable: bool) -> None:
+    def check_fit(self) -> None:
+        """Refuse tables that do not fit into the memory of the shards' machines."""
+        needed, available = Counter[str](), {}
+        for layout, (machine, left) in zip(self._layouts, self.ask(ShardTables.memory), strict=True):
+            needed[machine] += sum(table.num_bytes for table in layout.values())
+            available[machine] = left
+        for machine, num_bytes in needed.items():
+            check_fit(num_bytes, available[machine], needed.total())
+
+    def join(self) -> None:
         """Register with each shard, which makes its tables if it has none."""
-        keepalives = [[self.submit(shard.keepalive)] for shard in self._shards]  # in a list, or Ray would wait for it
-        self.ask_some(
-            ShardTables.join, {i: (self.token, one, layout, is_recoverable) for i, one in enumerate(keepalives)}
-        )
+        alive = [[self.submit(shard.keepalive)] for shard in self._shards]  # in a list, or Ray would wait for it
+        each = {i: (self.token, alive[i], layout, self._is_recoverable) for i, layout in enumerate(self._layouts)}
+        self.ask_some(ShardTables.join, each)
 
     def release(self) -> None:
         """Unregister, as if this process had died: the tables last as long as their round."""
@@ -108,10 +118,11 @@ class ShardStore(AbstractStore):
 
     reader: ShardReader
 
-    def __init__(self, target: RayTarget, settings: Settings) -> None:
-        self._target, self._client, self._settings = target, target.client, settings
-        client, members = target.client, target.spec.members
-        name, shards = client.shared_name, client.shards
+    def __init__(
+        self, target: AbstractTarget, client: Client, taker: Taker, spec: RoundSpec, settings: Settings
+    ) -> None:
+        self._target, self._client, self._taker, self._settings = target, client, taker, settings
+        name, shards, members = client.shared_name, client.shards, spec.members
         self._placement = Placement(
             name,
             tuple(shard_name(name, index, actor_id(client.coordinator)) for index in range(len(shards))),
@@ -120,10 +131,9 @@ class ShardStore(AbstractStore):
             client.bounds,
         )
         optimizers = {member: replace(optimizer, lr=0.0) for member, optimizer in settings.optimizers.items()}
-        self._layout = Layout(settings.tables, optimizers, client.bounds)
-        self._maker = _Maker(name, shards)
-        self.reader = ShardReader(self._placement, shards, target.spec.options.engine, waits_for_maker=False)
-        self.saved_in = set()
+        layouts = [self._placement.layout(shard, optimizers) for shard in range(len(shards))]
+        self._maker = _Maker(name, shards, layouts, settings.folder is not None)
+        self.reader = ShardReader(self._placement, shards, spec.options.engine, waits_for_maker=False)
         self._lock = new_rlock()
         self._unreported: dict[str, int] = {}
         """The step of the last rollback, by the kinds of call that have not been told of it yet."""
@@ -213,13 +223,13 @@ class ShardStore(AbstractStore):
             step = self._target.control(GlobalStep())  # raises if the group is closed
             assert status is not None
             if status.version is not None:
-                self._maker.join(self._layout, folder is not None)
+                self._maker.join()
                 self.reader.last_step = status.version.step
                 return
             has_checkpoint = folder is not None and checkpoint.has_checkpoint(folder)
             if status.is_bound and not has_checkpoint:
                 raise UnavailableError(str(parameters_lost()))
-            self._check_fit()
+            self._maker.check_fit()
             try:
                 if folder is not None and has_checkpoint:
                     self._load(folder)
@@ -230,18 +240,10 @@ class ShardStore(AbstractStore):
                     self._maker.ask(ShardTables.leave, self._maker.token, not status.is_bound)
                 raise
 
-    def _check_fit(self) -> None:
-        needed, available = Counter[str](), {}
-        for machine, num_bytes, left in self._maker.ask(ShardTables.memory, self._layout):
-            needed[machine] += num_bytes
-            available[machine] = left
-        for machine, num_bytes in needed.items():
-            check_fit(num_bytes, available[machine], needed.total())
-
     def _initialize(self, inits: Mapping[str, Init], seed: int, step: int) -> None:
-        self._maker.join(self._layout, self._settings.folder is not None)
+        self._maker.join()
         drawn = {name: init for name, init in inits.items() if isinstance(init, Initializer)}
-        self._maker.ask(ShardTables.draw, drawn, seed)
+        self._maker.ask(ShardTables.work, TableSet.initialize, drawn, seed)
         for name, init in inits.items():
             if isinstance(init, np.ndarray):
                 self._assign(name, None, init)
@@ -278,17 +280,7 @@ class ShardStore(AbstractStore):
                 self.save(folder)
             self._has_checkpoint = True
 
-        def update() -> Update:
-            try:
-                record = self._target.update(num_required, timeout, optimizers, self._settings.max_norm)
-            except (DeadlineExceededError, ParametersLostError):
-                raise
-            except BaseException:  # as after Ctrl-C, the shards may have made it all the same
-                self.saved_in.clear()
-                raise
-            self.saved_in.clear()
-            return record
-
+        update = functools.partial(self._taker.update, num_required, timeout, optimizers, self._settings.max_norm)
         record = self._recovering(update, "update")
         self.reader.last_step = record.step + 1
         return record
@@ -296,7 +288,6 @@ class ShardStore(AbstractStore):
     def assign(self, name: str, ids: NDArray[np.int64] | None, rows: NDArray[Any]) -> None:
         def assign() -> None:
             with self._paused():
-                self.saved_in.clear()
                 self._assign(name, ids, rows)
 
         self._recovering(assign)
@@ -315,7 +306,6 @@ class ShardStore(AbstractStore):
         def save() -> None:
             with self._paused():
                 checkpoint.save(folder, functools.partial(self._write, folder))
-                self.saved_in.add(folder)
 
         self._recovering(save)
 
@@ -348,11 +338,10 @@ class ShardStore(AbstractStore):
     def _load(self, folder: str) -> int:
         """Fill the tables from a checkpoint, and return its step. The round follows when the pause ends."""
         with checkpoint.opened(folder, self._settings) as manifest:
-            self._maker.join(self._layout, self._settings.folder is not None)
-            self._maker.ask(ShardTables.verify, folder, manifest)
+            self._maker.join()
+            self._maker.ask(ShardTables.work, checkpoint.verify_tables, folder, manifest)
             self._maker.ask(ShardTables.load, folder, manifest)
         self._commit(manifest.step, is_drawn=False)
-        self.saved_in = {folder}
         return manifest.step
 
 

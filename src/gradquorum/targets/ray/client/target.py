@@ -7,7 +7,7 @@ import contextlib
 import functools
 import threading
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Any, TypeVar, cast
 
 import numpy as np
@@ -20,18 +20,18 @@ from gradquorum.core.inputs.staleness import to_words
 from gradquorum.core.inputs.validation import CheckedGradient, plain_sparse
 from gradquorum.core.rounds.records import ApplyOptions, Merged
 from gradquorum.core.values.receipts import ApplyReceipt
-from gradquorum.tables.optimizers import RowOptimizer
+from gradquorum.tables.settings import Settings
 from gradquorum.targets.interface import AbstractTarget
 from gradquorum.targets.ray.client.apply import Sender
 from gradquorum.targets.ray.client.pipeline import SubmittingTarget
 from gradquorum.targets.ray.client.session import Client, client_for, drop, timeouts
+from gradquorum.targets.ray.client.store import ShardStore
 from gradquorum.targets.ray.client.take import Taker
 from gradquorum.targets.ray.client.unpickling import attach_unpickled
 from gradquorum.targets.ray.cluster import connected_ray
 from gradquorum.targets.ray.options import Target
 from gradquorum.targets.ray.protocol.messages import Detached, Opened
 from gradquorum.targets.ray.protocol.sharding import owned_copy
-from gradquorum.targets.store import Update
 
 T = TypeVar("T")
 
@@ -78,6 +78,8 @@ def _open(target: Target, shared_name: str, spec: RoundSpec | None, create: bool
 
 class RayTarget(AbstractTarget):
     """One handle on a round of a Ray cluster."""
+
+    keeps_tables = True
 
     def __init__(self, client: Client, number: int, opened: Opened, target: Any) -> None:
         self._client = client
@@ -147,12 +149,8 @@ class RayTarget(AbstractTarget):
         """Take a round, and leave each shard's result on its node."""
         return self._taker.take_shards(num_required, timeout)
 
-    def update(
-        self, num_required: int, timeout: float | None, optimizers: Sequence[RowOptimizer], max_norm: float | None
-    ) -> Update:
-        """Take a round, and have the shards step their tables by it."""
-        self.check_open()
-        return self._taker.update(num_required, timeout, optimizers, max_norm)
+    def make_store(self, settings: Settings) -> ShardStore:
+        return ShardStore(self, self._client, self._taker, self.spec, settings)
 
     # Everything else
 

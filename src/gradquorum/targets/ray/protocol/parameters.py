@@ -8,19 +8,12 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from gradquorum.tables.optimizers import RowOptimizer
-from gradquorum.tables.settings import TableSpec
+from gradquorum.tables.table import TableLayout
 from gradquorum.targets.ray.protocol.messages import Plan, RollbackPoint, Stamp, TakeKey
 from gradquorum.targets.store import Update
 
-
-class Layout(NamedTuple):
-    """The tables of a group, by member in its order, and how their ids are spread."""
-
-    tables: dict[str, TableSpec]
-    optimizers: dict[str, RowOptimizer]
-    """Without their learning rates, which may be functions and come with each update."""
-    bounds: tuple[int, ...] | None
+Layout = dict[str, TableLayout]
+"""The tables of one shard. Their learning rates may be functions, so they come with each update."""
 
 
 class Version(NamedTuple):
