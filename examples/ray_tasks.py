@@ -1,5 +1,11 @@
-"""Plain Ray tasks train a table that lives on two shards, and survive the death of one. Needs: pip install ray."""
+"""Plain Ray tasks train a table that lives on two shards, and survive the death of one. Needs: pip install ray.
 
+    python examples/ray_tasks.py [FOLDER]
+
+With a folder, which all nodes must reach, it resumes from the checkpoint there.
+"""
+
+import sys
 import tempfile
 
 import numpy as np
@@ -34,7 +40,7 @@ def train(sync, params):
             print(f"a shard has died: back to step {error.step}")
 
 
-def main():
+def main(folder=None):
     ray.init(num_cpus=NUM_WORKERS, include_dashboard=False, ignore_reinit_error=True)
     group = gq.AccumulatorGroup(
         {"emb": gq.SparseSpec("float32", (NUM_ROWS, DIM), "MEAN_BY_COUNT")},
@@ -43,8 +49,8 @@ def main():
         max_per_worker=1,
     )
     with (
-        tempfile.TemporaryDirectory() as folder,  # on a real cluster: a lasting folder that all nodes reach
-        gq.Parameters(group, gq.optim.Adagrad(0.5), checkpoint=folder, checkpoint_every=10) as params,
+        tempfile.TemporaryDirectory() as scratch,
+        gq.Parameters(group, gq.optim.Adagrad(0.5), checkpoint=folder or scratch, checkpoint_every=10) as params,
     ):
         sync = gq.SyncReplicas(group, NUM_WORKERS - 1, num_workers=NUM_WORKERS, update=params)  # one may be late
         calls = [work.remote(sync, params, index) for index in range(NUM_WORKERS)]
@@ -59,5 +65,5 @@ def main():
 
 
 if __name__ == "__main__":
-    main()
+    main(*sys.argv[1:])
     ray.shutdown()

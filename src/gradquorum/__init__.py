@@ -14,6 +14,7 @@ from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.core.engine import engine_name
 from gradquorum.core.errors import (
     CancelledError,
+    CheckpointError,
     ClosedError,
     DeadlineExceededError,
     GradQuorumError,
@@ -66,6 +67,7 @@ __all__ = [
     "ApplyReceipt",
     "ApplyStatus",
     "CancelledError",
+    "CheckpointError",
     "ClosedError",
     "ConditionalAccumulator",
     "ConditionalAccumulatorBase",

@@ -32,6 +32,7 @@ NAMES = [
     "InvalidDTypeError",
     "DeadlineExceededError",
     "CancelledError",
+    "CheckpointError",
     "ClosedError",
     "ResourceExhaustedError",
     "UnavailableError",

@@ -16,6 +16,7 @@ BASES = {
     gq.DeadlineExceededError: TimeoutError,
     gq.CancelledError: concurrent.futures.CancelledError,
     gq.ClosedError: RuntimeError,
+    gq.CheckpointError: OSError,
     gq.ResourceExhaustedError: MemoryError,
     gq.UnavailableError: ConnectionError,
 }

@@ -3,6 +3,7 @@
 import pickle
 import signal
 import tracemalloc
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -10,7 +11,7 @@ import pytest
 import gradquorum as gq
 from gradquorum.optim import SGD, Adagrad, RowWiseAdagrad, SparseAdam
 from gradquorum.tables.table import Table
-from tests.support import TARGETS, TIMEOUT, is_on_ray
+from tests.support import TARGETS, TIMEOUT, is_on_ray, look_into
 
 MEMBERS = {"emb": gq.SparseSpec("float64", (5, 2), "MEAN_BY_COUNT"), "bias": gq.DenseSpec("float64", (2,))}
 EMB = np.arange(10.0).reshape(5, 2)
@@ -124,6 +125,30 @@ def test_schedule_gets_the_step_of_the_round_and_one_that_fails_loses_nothing(gr
     rates[5] = 10.0
     assert params.update(1, timeout=TIMEOUT).step == 5
     assert params.export("bias").tolist() == [-11, -11]
+
+
+class Fragile(SGD, frozen=True):
+    """A user's optimizer that fails at a rate of 1, and asks for state that it lacks at a rate of 2."""
+
+    def row_update(self, lr, count, *, dense=False):
+        if lr == 1:
+            raise ZeroDivisionError("too fast")
+        return super().row_update(lr, count, dense=dense)._replace(rule="adam" if lr == 2 else "sgd")
+
+
+@pytest.mark.parametrize("rate", [1.0, 2.0])
+def test_optimizer_of_the_user_that_fails_loses_no_round(group, target, rate):
+    rates = [rate]
+    if target == "ray":  # what Ray starts does not know the tests
+        for shard in group._target.client.shards:
+            look_into(shard, lambda _, root=str(Path(__file__).parents[2]): __import__("sys").path.append(root))
+    with gq.Parameters(group, {"emb": SGD(0.5), "bias": Fragile(lambda step: rates[0])}, init={"emb": EMB}) as params:
+        group.apply(ONE)
+        with pytest.raises((ZeroDivisionError, ValueError, TypeError), match="too fast" if rate == 1 else None):
+            params.update(1)
+        assert is_untouched(params)
+        rates[0] = 0.5
+        assert (params.update(1, timeout=TIMEOUT).step, params.export("bias").tolist()) == (0, [-0.5, -0.5])
 
 
 def test_update_that_times_out_changes_nothing(group, params):

@@ -27,7 +27,13 @@ _SPECIAL = re.compile(r"__(a?enter|a?exit|call|[gs]etitem|iter|len|bool|array|ia
 
 def public_objects(module_name):
     module = importlib.import_module(module_name)
-    return {name: getattr(module, name) for name in module.__all__}
+    things = {name: getattr(module, name) for name in module.__all__}
+    return {name: one for name, one in things.items() if not _is_pytorchs(one)}
+
+
+def _is_pytorchs(thing):
+    """`gradquorum.torch.optim` passes PyTorch's names on, which are not ours to promise."""
+    return inspect.ismodule(thing) or (getattr(thing, "__module__", None) or "").startswith("torch.")
 
 
 def names(module_name):

@@ -9,6 +9,7 @@ import gradquorum as gq
 from gradquorum.api.internal import spec_of
 from gradquorum.core.engine.partition import parts_of
 from gradquorum.tables import checkpoint
+from gradquorum.tables import folder as folders
 from gradquorum.tables.settings import Settings, TableSpec
 from gradquorum.tables.share import Share, Slots
 from gradquorum.tables.table import TableLayout
@@ -44,18 +45,16 @@ def rows_of(ids):
 
 def save(folder, shards):
     def write():
-        first, *others = [checkpoint.write_tables(tables, str(folder))["emb"] for tables in shards]
-        first.parts += [part for other in others for part in other.parts]
-        return checkpoint.Manifest(7, {"emb": first})
+        return checkpoint.joined(7, ["emb"], [checkpoint.write_tables(tables, str(folder)) for tables in shards])
 
     rows = rows_of(np.arange(13))
     for tables in shards:
         tables["emb"].restore({"ids": np.arange(13), "rows": rows, "exp_avg": -rows, "exp_avg_sq": rows})
-    checkpoint.save(str(folder), write)
+    folders.save(str(folder), write, folders.History.new(), is_automatic=False)
 
 
 def load(folder, tables):
-    with checkpoint.opened(str(folder), SETTINGS) as manifest:
+    with folders.opened(str(folder), SETTINGS) as manifest:
         checkpoint.verify_tables(tables, str(folder), manifest)
         checkpoint.load_tables(tables, str(folder), manifest)
     return tables["emb"]

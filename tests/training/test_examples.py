@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.resuming import program_of, steps_after_kill
 from tests.support import STRICT_PYTHON
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "matrix_factorisation.py"
@@ -39,5 +40,11 @@ def test_example_of_the_documentation_does_what_it_says(tmp_path):
     assert np.square(guess - np.indices(guess.shape).sum(0) % 2).mean() < 0.01  # it begins at 0.5
 """
     (tmp_path / "program.py").write_text(code + check)
-    done = subprocess.run([*STRICT_PYTHON, tmp_path / "program.py"], capture_output=True, text=True, timeout=100)
+    done = subprocess.run([*STRICT_PYTHON, "program.py"], cwd=tmp_path, capture_output=True, text=True, timeout=100)
     assert (done.returncode, done.stdout, done.stderr) == (0, "200 rounds\n", "")
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="servers need Linux")
+def test_example_of_the_documentation_resumes_after_a_kill(tmp_path):
+    assert steps_after_kill(program_of("training.md", tmp_path), tmp_path, 120) == list(range(100, 200))

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, Self
 
 from numpy.typing import NDArray
 
+from gradquorum.api.autosave import Autosave, wait_for_dropped
 from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.api.internal import check_take, spec_of, target_of
-from gradquorum.core.errors import InvalidArgumentError, ParametersClosedError, UnavailableError, no_memory
+from gradquorum.core.errors import InvalidArgumentError, ParametersClosedError, ResourceExhaustedError, UnavailableError
 from gradquorum.core.inputs.arguments import check_count, check_timeout
 from gradquorum.core.inputs.arrays import as_integer
 from gradquorum.core.system.locks import new_lock, try_acquire
 from gradquorum.core.values.norms import check_max_norm
 from gradquorum.tables import settings
+from gradquorum.tables.checkpoint import check_names
 from gradquorum.tables.optimizers import RowOptimizer
 from gradquorum.tables.view import AbstractReader, Rows
 from gradquorum.targets.store import AbstractStore, Update
@@ -42,9 +45,11 @@ class Parameters:
             is copied, `gradquorum.init.Uniform` or `gradquorum.init.Normal`.
         seed: any integer. A drawn value depends only on it, the member, the id and the column.
         max_norm: scale each merged gradient down so that its global norm is at most this.
-        checkpoint: a folder. If it holds a checkpoint, that is loaded in place of `init`. On Ray all nodes must reach
-            it, and the first `update` saves there if it is empty.
-        checkpoint_every: save there whenever the step is a multiple of this. With None, `close` saves any changes.
+        checkpoint: a folder for this training alone. If it holds a checkpoint, that is loaded in place of `init`. On
+            Ray all nodes must reach it, and the first `update` saves there if it is empty.
+        checkpoint_every: save there whenever the step is a multiple of this. With None, any changes are saved by
+            `close`, or else when this object is dropped or the program ends. These automatic saves replace neither
+            another training's checkpoint nor finite numbers by NaNs or infinities: they raise `CheckpointError`.
 
     Raises:
         InvalidArgumentError: an argument is invalid, or the checkpoint is damaged or of other tables.
@@ -92,21 +97,24 @@ class Parameters:
             if folder is None:
                 raise InvalidArgumentError("checkpoint_every: expected checkpoint=, a folder, beside it; got None")
         if folder is not None:
+            check_names(tables)
+            wait_for_dropped()
             os.makedirs(folder, exist_ok=True)
         checked = settings.Settings(tables, optimizers, max_norm, folder, spec_of(group).options)
-        store = target_of(group).make_store(checked)
-        store.start(inits, seed)
+        with _memory_for("the tables and the optimizer's state"):
+            store = target_of(group).make_store(checked)
+            is_saved = store.start(inits, seed)
         self._attach(tables, store.reader)
         self._store: AbstractStore | None = store
-        self._group, self._maker = group, os.getpid()
-        self._folder, self._every = folder, checkpoint_every
-        self._updating, self._is_saved = new_lock(), True
+        self._group, self._maker, self._updating = group, os.getpid(), new_lock()
+        if folder is not None:
+            self._autosave: Autosave | None = Autosave(self, store, folder, checkpoint_every, is_saved)
 
     def _attach(self, tables: dict[str, settings.TableSpec], reader: AbstractReader) -> None:
         """Make this a handle that only reads."""
         self._tables = tables
         self._reader: AbstractReader | None = reader
-        self._store = None
+        self._store = self._autosave = None
         self._maker, self._last_step, self._num_assigns = 0, 0, 0
 
     # Reading
@@ -116,7 +124,7 @@ class Parameters:
 
         Args:
             ids: by member, integers of any shape, in any order and repeated or not; None for the whole member.
-            timeout: seconds, 0 or more; None for no limit. A lookup waits only on Ray, for an update or a restore.
+            timeout: seconds, 0 or more; None for no limit. A lookup waits for a load, and on Ray for an update.
 
         Returns:
             A mapping of writable arrays `[*ids.shape, *row]`. Its `step` is the oldest step that any row is from.
@@ -140,7 +148,7 @@ class Parameters:
             source = self._open_store("lookup") if self._is_maker else self._open_reader()
             return source.lookup(checked, check_timeout(timeout))
         except MemoryError as error:
-            raise no_memory(error) from error
+            raise _no_memory("the rows", error) from error
 
     def export(self, name: str) -> NDArray[Any]:
         """Return a copy of a member's whole table, `[rows, *row]`. For the maker it is all of one step.
@@ -148,7 +156,8 @@ class Parameters:
         Errors are those of `lookup`.
         """
         settings.check_member("export", self._tables, name)
-        return self._open_store("export").export(name) if self._is_maker else self.lookup({name: None})[name]
+        with _memory_for(f"a copy of {name!r}"):
+            return self._open_store("export").export(name) if self._is_maker else self.lookup({name: None})[name]
 
     @property
     def step(self) -> int:
@@ -170,25 +179,27 @@ class Parameters:
         Raises:
             InvalidArgumentError: an argument is invalid, or this handle only reads. Nothing has changed. The same holds
                 for the errors of `AccumulatorGroup.take` and of a function given as `lr`: the round is kept.
-            OSError: the step is made and published, but its checkpoint could not be written. The old one is unchanged.
+            OSError: the step is made and published, but its checkpoint could not be written, or was refused with
+                `CheckpointError`. The old one is unchanged. The first update tries the folder before it takes a round.
             UnavailableError: on Ray, a shard has died. If its `step` is set, call again to go on from that checkpoint.
 
         Threads:
             Blocks. Ctrl-C interrupts the wait; from the first row that is written until the step is published, it is
             held back, like the handlers of other signals.
         """
-        store = self._open_store("update")
+        store, autosave = self._open_store("update"), self._autosave
         num_required, timeout = check_take(self._group, num_required, False), check_timeout(timeout)
         [acquired] = try_acquire(self._updating)
         if not acquired:
             raise InvalidArgumentError("update: expected one at a time, and another one is at work")
         try:
-            self._is_saved = False
+            if autosave is not None:
+                autosave.before_update()
             record = store.update(num_required, timeout)
         finally:
             self._updating.release()
-        if self._folder is not None and self._every is not None and (record.step + 1) % self._every == 0:
-            store.save(self._folder)
+        if autosave is not None:
+            autosave.after_update(record.step + 1)
         return record
 
     def assign(self, name: str, ids: Any, rows: Any) -> None:
@@ -207,22 +218,31 @@ class Parameters:
             ids = settings.check_ids(f"assign: {name}", table, ids)
         shape = table.shape if ids is None else ids.shape + table.shape[1:]
         rows = settings.check_rows(f"assign: {name}: rows", shape, table.dtype, rows)
-        self._num_assigns, self._is_saved = self._num_assigns + 1, False
-        store.assign(name, ids, rows)
+        self._num_assigns += 1
+        try:
+            store.assign(name, ids, rows)
+        finally:
+            if self._autosave is not None:
+                self._autosave.edited()
 
     # Checkpoints
 
     def save(self, folder: str | os.PathLike[str]) -> None:
         """Write rows, optimizer state and step to a folder, between two updates. It works after the group has closed.
 
-        The folder is made if necessary, and holds the old checkpoint or the new one at any moment.
+        The folder is made if necessary, and holds the old checkpoint or the new one at any moment. Unlike an automatic
+        save, this replaces any checkpoint, by any numbers.
 
         Raises:
             OSError: it could not be written. The old checkpoint is unchanged.
             InvalidArgumentError: `folder` is not a path, or this handle only reads.
         """
-        self._open_store("save").save(path := settings.check_folder("folder", folder))
-        self._is_saved |= path == self._folder
+        store, path = self._open_store("save"), settings.check_folder("folder", folder)
+        check_names(self._tables)
+        if self._autosave is not None and self._autosave.folder == path:
+            self._autosave.save(is_automatic=False)
+        else:
+            store.save(path, is_automatic=False)
 
     def load(self, folder: str | os.PathLike[str]) -> None:
         """Go back to a checkpoint: restore rows and optimizer state, and set and publish its step.
@@ -236,8 +256,12 @@ class Parameters:
             OSError: it could not be read. Nothing has changed.
             ClosedError: the group is closed. Nothing has changed.
         """
-        self._open_store("load").restore(path := settings.check_folder("folder", folder))
-        self._is_saved = path == self._folder
+        store, path = self._open_store("load"), settings.check_folder("folder", folder)
+        wait_for_dropped()
+        with _memory_for("a file of the checkpoint"):
+            store.restore(path)
+        if self._autosave is not None:
+            (self._autosave.mark_saved if self._autosave.folder == path else self._autosave.edited)()
 
     # Closing and pickling
 
@@ -245,16 +269,13 @@ class Parameters:
         """Close this handle, and if it made the parameters, all others. The group stays open. Twice does nothing.
 
         Raises:
-            OSError: with `checkpoint` and no `checkpoint_every`, the save failed. Nothing is closed.
+            OSError: with `checkpoint` and no `checkpoint_every`, the save failed. Nothing is closed, so `save` can
+                keep the tables elsewhere. After a `CheckpointError`, a second `close` gives them up.
             UnavailableError: on Ray, that save found that a shard had died. It is closed all the same.
         """
-        store = self._store if self._is_maker else None
-        # A program that only read must not replace another's newer checkpoint.
-        if store is not None and self._folder is not None and not self._every and not self._is_saved:
+        if self._is_maker and self._autosave is not None:
             try:
-                store.save(self._folder)
-            except ParametersClosedError:  # by a load that failed
-                pass
+                self._autosave.finish()
             except UnavailableError:
                 self._close()
                 raise
@@ -262,9 +283,11 @@ class Parameters:
 
     def _close(self) -> None:
         self._last_step = self.step
+        if self._autosave is not None:
+            self._autosave.stop()
         if self._is_maker and self._store is not None:
             self._store.close()
-        self._reader = self._store = None  # the memory goes with them
+        self._reader = self._store = self._autosave = None  # the memory goes with them
 
     def __enter__(self) -> Self:
         return self
@@ -310,6 +333,12 @@ def num_assigns(parameters: Parameters) -> int:
     return parameters._num_assigns
 
 
+def mark_initial(parameters: Parameters) -> None:
+    """Count the assigns so far as first values, which are not worth a checkpoint."""
+    if parameters._autosave is not None:
+        parameters._autosave.mark_saved()
+
+
 def check_updates(parameters: Parameters, group: object) -> None:
     """Refuse parameters that this process cannot update from that group."""
     parameters._open_store("update")
@@ -317,6 +346,20 @@ def check_updates(parameters: Parameters, group: object) -> None:
         raise InvalidArgumentError(
             f"update: expected Parameters of this very group, got those of {parameters._group!r}"
         )
+
+
+@contextlib.contextmanager
+def _memory_for(what: str) -> Iterator[None]:
+    try:
+        yield
+    except MemoryError as error:
+        raise _no_memory(what, error) from error
+
+
+def _no_memory(what: str, error: MemoryError) -> MemoryError:
+    if isinstance(error, ResourceExhaustedError):
+        return error
+    return ResourceExhaustedError(f"Parameters: no memory for {what}, as under ulimit -v: {error}; nothing has changed")
 
 
 def _check_group(group: Any) -> None:

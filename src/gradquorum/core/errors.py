@@ -10,6 +10,7 @@ from typing import ClassVar
 
 __all__ = [
     "CancelledError",
+    "CheckpointError",
     "ClosedError",
     "DeadlineExceededError",
     "GradQuorumError",
@@ -88,6 +89,13 @@ class ClosedError(GradQuorumError, RuntimeError):
 
 class ParametersClosedError(ClosedError):
     """The parameters have been closed. A worker whose training has ended, too, takes that for its end."""
+
+
+class CheckpointError(GradQuorumError, OSError):
+    """An automatic save was refused: it would have replaced another training's checkpoint, or finite numbers by NaNs.
+
+    The checkpoint is unchanged, and so are the parameters.
+    """
 
 
 class ResourceExhaustedError(GradQuorumError, MemoryError):

@@ -1,27 +1,24 @@
-"""Checkpoints of parameters: a folder of files with rows and optimizer state, and a manifest that is renamed last.
+"""The files of a checkpoint of parameters: rows with their optimizer's state, and a manifest that lists them.
 
-A save writes files of new names, replaces the manifest, and only then removes the old files. So the folder holds one
-whole checkpoint at any moment. Each shard writes and reads its own rows. ``docs/parameters.md`` has the format.
+Each shard writes and reads its own rows. ``docs/parameters.md`` has the format, and `folder.py` the order of a save.
 """
 
 from __future__ import annotations
 
-import contextlib
-import fcntl
 import itertools
 import math
 import os
-import re
 import secrets
-from collections.abc import Callable, Iterator, Mapping
-from typing import Annotated, Any
+import socket
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import IO, Annotated, Any
 
 import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from gradquorum.core.checkpoint.container import CHECKSUM
-from gradquorum.core.checkpoint.files import read_arrays, sync_folder, write_arrays
+from gradquorum.core.checkpoint.container import CHECKSUM, make_header, write_content
+from gradquorum.core.checkpoint.files import read_arrays, write_arrays
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables.settings import Settings
 from gradquorum.tables.share import Slots
@@ -31,11 +28,13 @@ from gradquorum.tables.table_set import TableSet
 MANIFEST = "manifest.safetensors"
 _FORMAT = "gradquorum.parameters"
 _VERSION = 1
-_PART_NAME = r"rows-[0-9a-f]{16}-[0-9]+\.safetensors"
-_HALF_WRITTEN = ".gradquorum-parameters.tmp"
+PART_NAME = r"rows-[0-9a-f]{16}-[0-9]+\.safetensors"
+HALF_WRITTEN = ".gradquorum-parameters.tmp"
 """Unlike the suffix of a round's file, which others may be writing in the same folder."""
 _PART_BYTES = 64_000_000 - (1 << 16)
 """The arrays of one file. The rest of its 64 MB is for the header."""
+_PART_ROWS = 1 << 20
+"""Bounds the temporaries for the ids of narrow rows."""
 _PIECE_BYTES = 1 << 19
 
 _Count = Annotated[int, msgspec.Meta(ge=0)]
@@ -44,7 +43,7 @@ _Count = Annotated[int, msgspec.Meta(ge=0)]
 class Part(msgspec.Struct, omit_defaults=True):
     """One file of a table."""
 
-    file: Annotated[str, msgspec.Meta(pattern=rf"\A{_PART_NAME}\Z")]
+    file: Annotated[str, msgspec.Meta(pattern=rf"\A{PART_NAME}\Z")]
     checksum: str
     shard: tuple[int, int] | None = None
     """The shard that wrote it and the number of shards, if ids were spread by hash: the others need not read it."""
@@ -58,6 +57,8 @@ class SavedTable(msgspec.Struct):
     optimizer: str
     num_updates: _Count
     parts: list[Part]
+    num_nonfinite: _Count | None = None
+    """The NaNs and infinities among rows and state; release 0.2.0 did not count them."""
 
 
 class Manifest(msgspec.Struct):
@@ -65,32 +66,56 @@ class Manifest(msgspec.Struct):
 
     step: Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
     tables: dict[str, SavedTable]
+    training: str | None = None
+    """Tells one training from another; like `writer`, it is not in those of release 0.2.0."""
+    writer: str = "another program"
+
+    @property
+    def files(self) -> set[str]:
+        """The names of the files of rows."""
+        return {part.file for table in self.tables.values() for part in table.parts}
+
+    @property
+    def mark(self) -> str:
+        """What no other save has in common with this one: the names of its files are random."""
+        return f"{self.step} {min(self.files, default='')}"
+
+    def describe(self) -> str:
+        """Return which checkpoint this is, for a message."""
+        return f"that of step {self.step}, saved by {self.writer}"
 
 
 def has_checkpoint(folder: str) -> bool:
-    """Tell whether a save to this folder has ever been completed."""
-    return os.path.lexists(os.path.join(folder, MANIFEST))
+    """Tell whether a save to this folder has ever been completed. Raises `OSError` if that cannot be told."""
+    try:
+        os.lstat(os.path.join(folder, MANIFEST))
+    except FileNotFoundError:
+        return False
+    return True
 
 
-def save(folder: str, write: Callable[[], Manifest]) -> None:
-    """Replace the checkpoint in a folder, which is made if necessary.
+# Writing
 
-    Args:
-        folder: where it is.
-        write: has `write_tables` called for all tables, and returns the manifest. Nobody may change them meanwhile.
 
-    Raises:
-        OSError: it could not be written. The old checkpoint is as it was.
-    """
-    os.makedirs(folder, exist_ok=True)
-    sync_folder(os.path.dirname(folder))
-    with _locked(folder, fcntl.LOCK_EX):
-        _remove_unlisted(folder)  # of a save that was killed: the disk may need their room
-        try:
-            text = np.frombuffer(msgspec.json.encode(write()), np.uint8)
-            _write(folder, MANIFEST, {"manifest": text}, format=_FORMAT, version=str(_VERSION))
-        finally:
-            _remove_unlisted(folder)
+def check_names(names: Iterable[str]) -> None:
+    """Refuse members whose names a manifest cannot hold."""
+    for name in names:
+        if name != name.encode(errors="replace").decode():
+            raise InvalidArgumentError(f"checkpoint: expected members with names that UTF-8 can hold, got {name!r}")
+
+
+def try_writing(folder: str) -> None:
+    """Raise unless this process can write, rename and remove a file in the folder."""
+    name = f".{secrets.token_hex(8)}{HALF_WRITTEN}"
+    try:
+        _write(folder, name, {})
+        os.unlink(os.path.join(folder, name))
+    except OSError as error:
+        words = (
+            f"expected a folder that {socket.gethostname()} can save to, got {error.strerror!r}; to train from one "
+            "that is only read, call load and give another checkpoint="
+        )
+        raise OSError(error.errno, words, folder) from error
 
 
 def write_tables(tables: TableSet, folder: str) -> dict[str, SavedTable]:
@@ -102,63 +127,68 @@ def write_tables(tables: TableSet, folder: str) -> dict[str, SavedTable]:
 
 def _write_table(folder: str, table: Table, names: Iterator[str]) -> SavedTable:
     (shape, dtype), _, share = layout = table.layout
-    shard = (share.shard, share.num_shards) if share.is_hashed else None
-    each = table.parts(_PART_BYTES // _bytes_per_id(layout))
-    parts = [
-        Part(name, _write(folder, name, arrays, format=f"{_FORMAT}.rows"), shard)
-        for arrays, name in zip(each, names, strict=False)
-    ]
-    return SavedTable(shape, dtype.name, layout.kind, table.num_updates, parts)
+    shard, parts, num_nonfinite = (share.shard, share.num_shards) if share.is_hashed else None, [], 0
+    for arrays, name in zip(table.parts(min(_PART_BYTES // _bytes_per_id(layout), _PART_ROWS)), names, strict=False):
+        parts.append(Part(name, _write(folder, name, arrays, format=f"{_FORMAT}.rows"), shard))
+        num_nonfinite += _count_nonfinite(arrays)
+    return SavedTable(shape, dtype.name, layout.kind, table.num_updates, parts, num_nonfinite)
 
 
 def _write(folder: str, name: str, arrays: Mapping[str, NDArray[Any]], **metadata: str) -> str:
-    return write_arrays(os.path.join(folder, name), arrays, metadata, suffix=_HALF_WRITTEN)
+    return write_arrays(os.path.join(folder, name), arrays, metadata, suffix=HALF_WRITTEN)
 
 
-def _remove_unlisted(folder: str) -> None:
-    """Remove the files of ours that the manifest does not list; none if there is one that cannot be read."""
-    with contextlib.suppress(OSError, InvalidArgumentError):
-        saved = _read_manifest(folder).tables.values() if has_checkpoint(folder) else ()
-        listed = {part.file for table in saved for part in table.parts}
-        for name in os.listdir(folder):
-            if name not in listed and (re.fullmatch(_PART_NAME, name) or name.endswith(_HALF_WRITTEN)):
-                os.unlink(os.path.join(folder, name))
+def _count_nonfinite(arrays: Mapping[str, NDArray[Any]]) -> int:
+    columns = [array.ravel() for name, array in arrays.items() if name != "ids"]
+    return sum(int(np.count_nonzero(~np.isfinite(one[at]))) for one in columns for at in slices(len(one), 1 << 16))
 
 
-@contextlib.contextmanager
-def opened(folder: str, settings: Settings) -> Iterator[Manifest]:
-    """Yield the manifest of a checkpoint that fits the settings. Saves wait until the block ends.
+def joined(step: int, names: Iterable[str], shards: Sequence[Mapping[str, SavedTable]]) -> Manifest:
+    """Return the manifest of what `write_tables` has returned on each shard."""
+    tables = {}
+    for name in names:
+        shares = [saved[name] for saved in shards if name in saved]
+        parts, count = [part for one in shares for part in one.parts], sum(one.num_nonfinite or 0 for one in shares)
+        tables[name] = msgspec.structs.replace(shares[0], parts=parts, num_nonfinite=count)
+    return Manifest(step, tables)
 
-    Raises:
-        InvalidArgumentError: it is damaged, foreign, or of other tables.
-        OSError: it could not be read.
-    """
-    with _locked(folder, fcntl.LOCK_SH):
-        if not has_checkpoint(folder):
-            raise InvalidArgumentError(
-                f"{folder}: expected a folder that Parameters.save has written, got one without {MANIFEST}"
-            )
-        manifest = _read_manifest(folder)
-        expected = {
-            name: (shape, dtype.name, settings.optimizers[name].kind)
-            for name, (shape, dtype) in settings.tables.items()
-        }
-        got = {name: (saved.shape, saved.dtype, saved.optimizer) for name, saved in manifest.tables.items()}
-        if got != expected:
-            name = next(name for name in (*expected, *got) if got.get(name) != expected.get(name))
-            raise InvalidArgumentError(
-                f"{folder}: {name}: expected {_describe(expected.get(name))}, got {_describe(got.get(name))}; load it "
-                "into Parameters of its own kind, and carry the rows over with export and assign"
-            )
-        yield manifest
+
+def write_manifest(file: IO[bytes], manifest: Manifest) -> None:
+    """Write a manifest to an empty file."""
+    arrays = {"manifest": np.frombuffer(msgspec.json.encode(manifest), np.uint8)}
+    write_content(file, make_header(arrays, {"format": _FORMAT, "version": str(_VERSION)}), arrays)
+
+
+# Reading
+
+
+def check_fits(folder: str, manifest: Manifest, settings: Settings) -> None:
+    """Refuse the checkpoint of other tables."""
+    expected = {
+        name: (shape, dtype.name, settings.optimizers[name].kind) for name, (shape, dtype) in settings.tables.items()
+    }
+    got = {name: (saved.shape, saved.dtype, saved.optimizer) for name, saved in manifest.tables.items()}
+    if got != expected:
+        name = next(name for name in (*expected, *got) if got.get(name) != expected.get(name))
+        raise InvalidArgumentError(
+            f"{folder}: {name}: expected {_describe(expected.get(name))}, got {_describe(got.get(name))}; load it "
+            "into Parameters of its own kind, and carry the rows over with export and assign"
+        )
 
 
 def _describe(table: tuple[tuple[int, ...], str, str] | None) -> str:
     return "no such member" if table is None else f"a table {list(table[0])} of {table[1]} with {table[2]}"
 
 
+def num_nonfinite(folder: str, saved: SavedTable) -> int:
+    """Return the NaNs and infinities of a saved table."""
+    if saved.num_nonfinite is not None:
+        return saved.num_nonfinite
+    return sum(_count_nonfinite(read_arrays(os.path.join(folder, part.file)).arrays) for part in saved.parts)
+
+
 def verify_tables(tables: TableSet, folder: str, manifest: Manifest) -> None:
-    """Check the files that these tables need, and that they have each row once. Raises like `opened`."""
+    """Check the files that these tables need, and that they have each row once. Raises like `folder.opened`."""
     for name, table in tables.items():
         share, slots = table.layout.share, Slots(table.layout.spec.shape[0], table.layout.share)
         seen, num_ids = np.zeros(math.ceil(len(slots) / 8), np.uint8), 0  # a bit for each slot
@@ -173,7 +203,7 @@ def verify_tables(tables: TableSet, folder: str, manifest: Manifest) -> None:
 
 
 def load_tables(tables: TableSet, folder: str, manifest: Manifest) -> None:
-    """Copy a verified checkpoint into the tables, inside the block of `opened`."""
+    """Copy a verified checkpoint into the tables, inside the block of `folder.opened`."""
     for name, table in tables.items():
         for piece in _read_pieces(folder, manifest.tables[name], table.layout):
             table.restore(piece)
@@ -195,7 +225,8 @@ def _bytes_per_id(layout: TableLayout) -> int:
     return 8 + sum(layout.widths.values()) * layout.spec.dtype.itemsize
 
 
-def _read_manifest(folder: str) -> Manifest:
+def read_manifest(folder: str) -> Manifest:
+    """Return the manifest of a folder. Raises like `folder.opened`."""
     path = os.path.join(folder, MANIFEST)
     arrays, metadata = read_arrays(path)
     if metadata.get("format") != _FORMAT:
@@ -230,17 +261,3 @@ def _read_part(folder: str, part: Part, layout: TableLayout) -> dict[str, NDArra
     if not fits or (ids.size and not 0 <= ids.min() <= ids.max() < shape[0]):
         raise InvalidArgumentError(f"{path}: expected ids and rows of a table {list(shape)}, got other arrays")
     return arrays
-
-
-@contextlib.contextmanager
-def _locked(folder: str, how: int) -> Iterator[None]:
-    """Keep a save apart from other saves and loads, where the file system can lock a folder."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        with contextlib.suppress(OSError):
-            fcntl.flock(descriptor, how)
-        yield
-    finally:
-        with contextlib.suppress(OSError):
-            fcntl.flock(descriptor, fcntl.LOCK_UN)  # a child forked meanwhile has it, too
-        os.close(descriptor)

@@ -159,6 +159,11 @@ class SparseAdam(RowOptimizer, frozen=True):
         return adam_update(lr, self.betas, self.eps, self.weight_decay, count, dense=dense)
 
 
+def is_custom(optimizer: RowOptimizer) -> bool:
+    """Tell whether it is of a user's subclass, whose code may fail at any step."""
+    return type(optimizer).__module__ != __name__
+
+
 def adam_update(
     lr: float, betas: tuple[float, float], eps: float, weight_decay: float, count: int, *, dense: bool
 ) -> RowUpdate:

@@ -13,7 +13,7 @@ from gradquorum.core.engine.interface import AbstractEngine
 from gradquorum.core.engine.partition import ALIGNMENT
 from gradquorum.core.engine.row_updates import RowUpdate
 from gradquorum.tables.initializers import Initializer
-from gradquorum.tables.optimizers import RowOptimizer
+from gradquorum.tables.optimizers import RowOptimizer, is_custom
 from gradquorum.tables.settings import TableSpec
 from gradquorum.tables.share import Share, Slots
 
@@ -88,6 +88,15 @@ class Table:
         """Fill all rows with their initial values."""
         for part in self.parts(_DRAWN_AT_ONCE // max(self._rows.shape[1], 1)):
             part["rows"][...] = initializer.draw(seed, member, part["ids"], self._rows.shape[1])
+
+    def next_step(self, lr: float, *, dense: bool) -> RowUpdate:
+        """Return the optimizer's next step, which `update` cannot refuse."""
+        optimizer = self.layout.optimizer
+        assert optimizer is not None
+        step = optimizer.row_update(lr, self.num_updates + 1, dense=dense)
+        if is_custom(optimizer):  # try it on no rows
+            self._engine.update_rows(step, self._rows, self._state, np.empty(0, np.int64), self._rows[:0].copy(), 1)
+        return step
 
     def update(self, step: RowUpdate, ids: NDArray[np.int64] | None, values: NDArray[Any], threads: int | None) -> None:
         """Step the rows of a merged gradient; without `ids` it is dense."""

@@ -55,8 +55,7 @@ class TableSet(dict[str, Table]):
         """
         for name, gradient in gradients:
             table, (ids, values) = self[name], split(gradient)
-            assert table.layout.optimizer is not None
-            step = table.layout.optimizer.row_update(rates[name], table.num_updates + 1, dense=ids is None)
+            step = table.next_step(rates[name], dense=ids is None)
             values = values if factor is None else norms.scale(values, factor)
             yield functools.partial(table.update, step, ids, values, self._num_threads)
 

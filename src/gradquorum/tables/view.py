@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
@@ -11,12 +13,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.engine.partition import ALIGNMENT, aligned
-from gradquorum.core.errors import ClosedError, ParametersClosedError, UnavailableError
+from gradquorum.core.errors import ClosedError, DeadlineExceededError, ParametersClosedError, UnavailableError
 from gradquorum.core.inputs.specs import Options
+from gradquorum.core.system.clock import Deadline
 from gradquorum.core.system.memfd import MemoryFile, MemoryHandle
 from gradquorum.tables.settings import TableSpec
 from gradquorum.tables.table import TableLayout, aligned_zeros
 from gradquorum.tables.table_set import TableSet, Wanted
+
+_POLL_SECONDS = 0.005
 
 
 class Rows(Mapping[str, NDArray[Any]]):
@@ -68,7 +73,7 @@ class _Shared(NamedTuple):
 
 
 class TableView(AbstractReader):
-    """Tables that are read in place and without a lock, behind two words: the step, and whether they are closed.
+    """Tables that are read in place and without a lock, behind three words: their step, end and loads.
 
     Attributes:
         tables: only their maker has the optimizers' state, and only it writes them and the words.
@@ -79,7 +84,7 @@ class TableView(AbstractReader):
         self._options, self._shared, self._process = options, shared, os.getpid()
         offsets, num_bytes = _offsets(layouts)
         memory = aligned_zeros(num_bytes) if shared is None else np.frombuffer(shared.memory.map, np.uint8)
-        self._words = np.ndarray(2, np.int64, memory)
+        self._words = np.ndarray(3, np.int64, memory)
         self.tables = TableSet(layouts, options, {name: memory[offset:] for name, offset in offsets.items()})
 
     @classmethod
@@ -89,10 +94,32 @@ class TableView(AbstractReader):
         return cls(layouts, options, _Shared(memory, memory.handle()))
 
     def lookup(self, ids: Wanted, timeout: float | None) -> Rows:
-        """Return copies of rows."""
-        self.check()
-        step = self.step  # before the rows
-        return Rows(self.tables.lookup(ids), step)
+        """Return copies of rows. It waits for a load, because rows from before and after it belong to no one step."""
+        deadline = Deadline(timeout)
+        while True:
+            self.check()
+            loads, step = self._words[2], self.step  # before the rows
+            if not loads % 2:
+                arrays = self.tables.lookup(ids)
+                if loads == self._words[2]:
+                    return Rows(arrays, step)
+            elif deadline.passed:
+                raise DeadlineExceededError(f"lookup: still being loaded after {timeout} s", have=0, need=1)
+            else:
+                time.sleep(_POLL_SECONDS)
+
+    @property
+    def num_loads(self) -> int:
+        """The loads so far. Their word is twice that, and odd during a load."""
+        return int(self._words[2]) // 2
+
+    @contextlib.contextmanager
+    def loading(self, step: int) -> Iterator[None]:
+        """Keep lookups waiting while the rows become those of another step. If that fails, call `end`."""
+        self._words[2] += 1
+        yield
+        self.step = step
+        self._words[2] += 1
 
     @property
     def step(self) -> int:

@@ -19,6 +19,7 @@ from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.system.memory import available_bytes
 from gradquorum.core.system.signals import HeldSignals
 from gradquorum.tables import checkpoint
+from gradquorum.tables import folder as folders
 from gradquorum.tables.settings import Init, Settings
 from gradquorum.tables.table import TableLayout
 from gradquorum.tables.table_set import norm_of, split
@@ -29,7 +30,7 @@ from gradquorum.targets.store import AbstractStore, Update, check_fit, check_rou
 class LocalStore(AbstractStore):
     """Keeps the tables in this process, or in shared memory if other processes reach the round.
 
-    Guarded by ``_lock``: the tables, their step and ``_num_loads``.
+    Guarded by ``_lock``: the tables, their view and ``_history``.
     """
 
     def __init__(self, take: Callable[..., Any], ask: Callable[..., Any], settings: Settings, is_shared: bool) -> None:
@@ -38,18 +39,19 @@ class LocalStore(AbstractStore):
         check_fit(sum(layout.num_bytes for layout in layouts.values()), available_bytes())
         self.reader = self._view = (TableView.in_shared_memory if is_shared else TableView)(layouts, settings.options)
         self._take, self._ask, self._settings, self._tables = take, ask, settings, self._view.tables
-        self._lock, self._num_loads = new_rlock(), 0
+        self._lock, self._history = new_rlock(), folders.History.new()
         self._view.step = ask(control.GlobalStep())
         self._end = weakref.finalize(self, self._view.end)
 
-    def start(self, inits: Mapping[str, Init], seed: int) -> None:
+    def start(self, inits: Mapping[str, Init], seed: int) -> bool:
         folder = self._settings.folder
-        if folder is not None and checkpoint.has_checkpoint(folder):
+        if folder is not None and folders.can_resume(folder):
             self.restore(folder)
-            return
-        self._tables.initialize(inits, seed)
-        self._ask(control.BindParameters())
-        self._ask(control.Publish(self._view.step))
+        else:
+            self._tables.initialize(inits, seed)
+            self._ask(control.BindParameters())
+            self._ask(control.Publish(self._view.step))
+        return True
 
     def close(self) -> None:
         self._end()
@@ -61,13 +63,13 @@ class LocalStore(AbstractStore):
             with HeldSignals() as signals:
                 with self._lock:
                     self._follow_round()
-                    num_loads = self._num_loads
+                    num_loads = self._view.num_loads
                 left = None if timeout is None else deadline.left()
                 prepare = functools.partial(self._prepare, signals=signals)
                 record: Update
                 record, writes = self._take(num_required, left, False, prepare)
                 with self._lock:
-                    if num_loads != self._num_loads and not self._follows_load(record.step):
+                    if num_loads != self._view.num_loads and not self._follows_load(record.step):
                         continue
                     for write in writes:
                         write()
@@ -111,27 +113,37 @@ class LocalStore(AbstractStore):
         with self._lock:
             return self.reader.lookup({name: None}, None)[name]
 
-    def save(self, folder: str) -> None:
+    @folders.waiting_for_lock
+    def save(self, folder: str, *, is_automatic: bool) -> None:
+        def write() -> checkpoint.Manifest:
+            return checkpoint.Manifest(self._view.step, checkpoint.write_tables(self._tables, folder))
+
         with HeldSignals() as signals, self._lock:
             self._view.check()
             signals.hold()  # a handler that saves would wait for this save's lock on the folder
-            step, tables = self._view.step, self._tables
-            checkpoint.save(folder, lambda: checkpoint.Manifest(step, checkpoint.write_tables(tables, folder)))
+            folders.save(folder, write, self._history, is_automatic=is_automatic)
 
+    @folders.waiting_for_lock
+    def check_can_save(self, folder: str) -> None:
+        with HeldSignals() as signals, self._lock:
+            signals.hold()
+            folders.check_can_save(folder, self._settings, self._history, lambda: checkpoint.try_writing(folder))
+
+    @folders.waiting_for_lock
     def restore(self, folder: str) -> None:
         with HeldSignals() as signals, self._lock:
             self._view.check()
             signals.hold()
-            with checkpoint.opened(folder, self._settings) as manifest:
+            with folders.opened(folder, self._settings) as manifest:
                 checkpoint.verify_tables(self._tables, folder, manifest)
                 self._ask(control.BindParameters())  # raises if the group is closed
                 try:
-                    checkpoint.load_tables(self._tables, folder, manifest)
+                    with self._view.loading(manifest.step):
+                        checkpoint.load_tables(self._tables, folder, manifest)
                 except Exception as error:  # it was read a moment ago
                     self.close()
                     raise UnavailableError(
                         f"load: {folder} failed while it was copied, and these parameters are closed: {error}"
                     ) from error
-            self._num_loads += 1
-            self._view.step = manifest.step
+            self._history = self._history.after_load(manifest)
             self._ask(control.RollBack(manifest.step))

@@ -35,8 +35,11 @@ class AbstractStore(ABC):
     reader: AbstractReader
 
     @abstractmethod
-    def start(self, inits: Mapping[str, Init], seed: int) -> None:
+    def start(self, inits: Mapping[str, Init], seed: int) -> bool:
         """Give the tables the values of their checkpoint, or else their first ones, and publish their step.
+
+        Returns:
+            False if they were there already, with values that no checkpoint may have.
 
         Raises:
             ResourceExhaustedError: they do not fit into memory.
@@ -59,8 +62,12 @@ class AbstractStore(ABC):
         """Replace rows, or with None all. The optimizer's state stays."""
 
     @abstractmethod
-    def save(self, folder: str) -> None:
-        """Write a checkpoint between two updates."""
+    def save(self, folder: str, *, is_automatic: bool) -> None:
+        """Write a checkpoint between two updates, as `folder.save` does."""
+
+    @abstractmethod
+    def check_can_save(self, folder: str) -> None:
+        """Raise what would make an automatic save fail. On Ray, also see to a checkpoint to go back to."""
 
     @abstractmethod
     def restore(self, folder: str) -> None:

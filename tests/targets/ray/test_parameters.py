@@ -2,6 +2,7 @@
 
 import collections
 import gc
+import itertools
 import pickle
 import shutil
 import signal
@@ -164,6 +165,30 @@ def test_tables_of_a_maker_that_is_dropped_wait_for_the_next(group):
         assert params.export("bias").tolist() == [-1]
 
 
+def test_chief_that_attaches_goes_on_saving_to_the_folder_of_its_training(group, tmp_path):
+    first = gq.Parameters(group, SGD(1.0), checkpoint=tmp_path, checkpoint_every=2)
+    step(first, 3)
+    del first
+    gc.collect()
+    gq.Parameters(group, SGD(1.0), checkpoint=tmp_path).close()
+    assert gq.Parameters(gq.AccumulatorGroup(MEMBERS), SGD(), checkpoint=tmp_path).step == 3
+
+
+def test_lookup_in_pieces_begins_again_after_a_load(group, tmp_path, monkeypatch):
+    def fetch(*arguments, calls=itertools.count(), real=reader.ShardReader._fetch):  # noqa: B008
+        if next(calls) == 2:
+            params.load(tmp_path)
+        return real(*arguments)
+
+    with gq.Parameters(group, SGD(1.0)) as params:
+        params.save(tmp_path)
+        step(params)
+        monkeypatch.setattr(reader, "_PIECE_BYTES", 32)
+        monkeypatch.setattr(reader.ShardReader, "_fetch", fetch)
+        rows = params.lookup({"emb": None})
+        assert (rows.step, rows["emb"].tolist()) == (0, [[0]] * 6)
+
+
 def test_save_in_another_thread_is_of_one_step(group, run_thread, tmp_path):
     with gq.Parameters(group, SGD(1.0)) as params:
         steps = run_thread(step, params, 40)
@@ -200,7 +225,9 @@ def test_folder_that_the_shards_do_not_share_is_refused_and_keeps_its_checkpoint
     assert test_checkpoints.files_in(ours) == before
 
 
-def test_update_that_fails_on_a_shard_takes_all_back_and_lookups_go_on(group, tmp_path):
+def lose_tables(group):
+    """Let the next update fail half-way on one shard."""
+
     def fail_once(shard):
         def fail(*arguments):
             del shard._tables._allocated()["emb"].update
@@ -208,9 +235,27 @@ def test_update_that_fails_on_a_shard_takes_all_back_and_lookups_go_on(group, tm
 
         shard._tables._allocated()["emb"].update = fail
 
+    look_into(group._target.client.shards[1], fail_once)
+
+
+def test_rollback_never_loads_the_checkpoint_of_another_training(group, tmp_path):
+    with gq.Parameters(group, SGD(1.0), checkpoint=tmp_path, checkpoint_every=1) as params:
+        step(params)
+        gq.Parameters(gq.AccumulatorGroup(MEMBERS), SGD(), init={"bias": [9.0]}).save(tmp_path)
+        lose_tables(group)
+        for call in (lambda: step(params), lambda: params.export("bias")):
+            with pytest.raises(
+                gq.UnavailableError, match="no longer has this training's checkpoint, but that of step 0"
+            ):
+                call()
+        params.load(tmp_path)
+        assert params.export("bias").tolist() == [9]
+
+
+def test_update_that_fails_on_a_shard_takes_all_back_and_lookups_go_on(group, tmp_path):
     with gq.Parameters(group, SGD(1.0), checkpoint=tmp_path) as params:
         step(params)
-        look_into(group._target.client.shards[1], fail_once)
+        lose_tables(group)
         with pytest.raises(gq.UnavailableError, match="checkpoint of step 0"):
             step(params)
         assert group.published_step == 0

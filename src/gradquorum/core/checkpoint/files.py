@@ -64,13 +64,19 @@ def write_arrays(
         InvalidArgumentError: the path is none, or a safetensors file cannot hold these. Nothing was written.
         OSError: it could not be written. A file that was there is as it was.
     """
-    target = as_file_path(path)
-    header = make_header(arrays, metadata)
+    target, header = as_file_path(path), make_header(arrays, metadata)
+    with replacing(target, mode=mode, suffix=suffix) as file:
+        return write_content(file, header, arrays)
+
+
+@contextlib.contextmanager
+def replacing(target: str, *, mode: int = 0o666, suffix: str) -> Iterator[IO[bytes]]:
+    """Yield a new file beside `target`, which takes its place if the block ends normally. See `write_arrays`."""
     folder = os.path.dirname(target) or os.curdir
     beside = os.path.join(folder, f".{secrets.token_hex(8)}{suffix}")
     try:
         with open(beside, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
-            checksum = write_content(file, header, arrays)
+            yield file
             file.flush()
             os.fsync(file.fileno())
         os.replace(beside, target)
@@ -82,7 +88,6 @@ def write_arrays(
         sync_folder(folder)
     except OSError as error:  # too late to fail: the old file is gone
         _logger.warning("%s is saved, but a power cut may undo that: its folder was not synced: %s", target, error)
-    return checksum
 
 
 def read_arrays(path: str | os.PathLike[str]) -> Content:

@@ -5,16 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.errors import DeadlineExceededError, InvalidArgumentError, ParametersClosedError, parameters_lost
-from gradquorum.core.inputs.specs import RoundSpec
+from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.system.memory import available_bytes
 from gradquorum.tables import checkpoint
+from gradquorum.tables.folder import History
 from gradquorum.tables.table_set import TableSet, Wanted
 from gradquorum.targets.ray.protocol.messages import Stamp
 from gradquorum.targets.ray.protocol.parameters import Layout, Order, TableStatus, Version
@@ -111,6 +112,17 @@ class ShardTables:
             write()
         self._set(version=version._replace(step=order.step), last_update=order.update)
 
+    async def try_steps(self, rates: Mapping[str, float]) -> None:
+        """Raise if an optimizer fails at its next step."""
+        for name, table in self._allocated().items():
+            try:
+                if name in rates:
+                    table.next_step(rates[name], dense=not isinstance(self._spec.members[name], SparseSpec))
+            except Exception as error:  # as text: the chief may not be able to unpickle it
+                raise InvalidArgumentError(
+                    f"optimizer: {name}: row_update raised {error!r}; the round is kept"
+                ) from None
+
     async def get_status(self) -> TableStatus:
         return self.status
 
@@ -180,10 +192,13 @@ class ShardTables:
         self._set(version=None)
         await self.work(checkpoint.load_tables, folder, manifest)
 
-    async def commit(self, version: Version) -> None:
+    async def commit(self, version: Version, history: History) -> None:
         """Declare the tables whole."""
         self._allocated()
-        self._set(is_bound=True, version=version)
+        self._set(is_bound=True, version=version, history=history)
+
+    async def try_writing(self, folder: str) -> None:
+        await self._in_thread(checkpoint.try_writing, folder)
 
     async def save(self, folder: str) -> tuple[Version, dict[str, checkpoint.SavedTable]]:
         """Write this shard's files of a checkpoint."""

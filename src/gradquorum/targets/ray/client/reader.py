@@ -100,21 +100,23 @@ class ShardReader(AbstractReader):
     def lookup(self, ids: Wanted, timeout: float | None) -> Rows:
         tables, deadline = self._placement.tables, Deadline(timeout)
         large = [name for name, wanted in ids.items() if wanted is None and self._is_large(name)]
-        arrays, step = self._fetch({name: wanted for name, wanted in ids.items() if name not in large}, deadline)
-        for name in large:
-            arrays[name] = np.empty(tables[name].shape, tables[name].dtype.name)
-            for piece in self._placement.pieces(name, len(arrays[name])):
-                found, found_step = self._fetch({name: np.arange(piece.start, piece.stop)}, deadline)
-                arrays[name][piece], step = found[name], min(step, found_step)
-        self.last_step = step
-        return Rows({name: arrays[name] for name in ids}, step)
+        while True:
+            arrays, versions = self._fetch({name: one for name, one in ids.items() if name not in large}, deadline)
+            for name in large:
+                arrays[name] = np.empty(tables[name].shape, tables[name].dtype.name)
+                for piece in self._placement.pieces(name, len(arrays[name])):
+                    found, more = self._fetch({name: np.arange(piece.start, piece.stop)}, deadline)
+                    arrays[name][piece], versions = found[name], versions | more
+            if len({version.generation for version in versions}) == 1:  # else a load came between
+                self.last_step = step = min(version.step for version in versions)
+                return Rows({name: arrays[name] for name in ids}, step)
 
     def _is_large(self, name: str) -> bool:
         shape, dtype = self._placement.tables[name]
         return math.prod(shape) * dtype.itemsize > _PIECE_BYTES
 
-    def _fetch(self, ids: Wanted, deadline: Deadline) -> tuple[dict[str, NDArray[Any]], int]:
-        """Return rows, and the oldest step that they are from."""
+    def _fetch(self, ids: Wanted, deadline: Deadline) -> tuple[dict[str, NDArray[Any]], set[Version]]:
+        """Return rows, and the versions that they are from."""
         placement = self._placement
         requests: dict[int, dict[str, Any]] = {}
         routes: dict[str, tuple[list[tuple[int, Any]], Any]] = {}
@@ -135,7 +137,7 @@ class ShardReader(AbstractReader):
             shape, wanted = placement.tables[name].shape, ids[name]
             rows = self._joined(name, [(at, as_matrix(answers[shard][1][name])) for shard, at in route], inverse)
             arrays[name] = rows.reshape(shape if wanted is None else wanted.shape + shape[1:])
-        return arrays, min(version.step for version, _ in answers.values())
+        return arrays, {version for version, _ in answers.values()}
 
     def _joined(self, name: str, parts: list[tuple[Any, NDArray[Any]]], inverse: NDArray[Any] | None) -> NDArray[Any]:
         """Return the rows that the shards have sent as one new matrix, in the order in which they were asked for."""

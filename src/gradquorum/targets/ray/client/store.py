@@ -30,6 +30,7 @@ from gradquorum.core.inputs.specs import DenseSpec, RoundSpec
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.system.signals import HeldSignals
 from gradquorum.tables import checkpoint
+from gradquorum.tables import folder as folders
 from gradquorum.tables.initializers import Initializer
 from gradquorum.tables.settings import Init, Settings
 from gradquorum.tables.table_set import TableSet, Wanted
@@ -113,7 +114,7 @@ class _Maker(Caller):
 class ShardStore(AbstractStore):
     """Keeps the tables on the shards of a round, and restores them from their checkpoint when a shard has died.
 
-    Guarded by ``_lock``: the pause of updates, ``_unreported`` and ``_is_closed``.
+    Guarded by ``_lock``: the pause of updates, ``_history``, ``_unreported`` and ``_is_closed``.
     """
 
     reader: ShardReader
@@ -138,7 +139,7 @@ class ShardStore(AbstractStore):
         self._unreported: dict[str, int] = {}
         """The step of the last rollback, by the kinds of call that have not been told of it yet."""
         self._is_closed = False
-        self._has_checkpoint = False
+        self._history = folders.History.new()
         self._finalizer = weakref.finalize(self, release_later, self._maker)
         self._finalizer.atexit = False
 
@@ -157,7 +158,10 @@ class ShardStore(AbstractStore):
             if holds_signals:
                 signals.hold()
             try:
-                yield self._ask_coordinator(coordinator.pause_updates, number)
+                status = self._ask_coordinator(coordinator.pause_updates, number)
+                if status is not None and status.version is not None:  # another maker may have filled the tables
+                    self._history = status.history
+                yield status
             finally:
                 self._ask_coordinator(coordinator.resume_updates, number)
 
@@ -181,6 +185,7 @@ class ShardStore(AbstractStore):
         self._report_rollback(kind)
         raise parameters_lost()
 
+    @folders.waiting_for_lock
     def _recover(self) -> None:
         folder = self._settings.folder
         with self._paused() as status:
@@ -188,7 +193,7 @@ class ShardStore(AbstractStore):
                 return
             if status is None or folder is None or not checkpoint.has_checkpoint(folder):
                 raise UnavailableError(str(parameters_lost()))
-            step = self._load(folder)
+            step = self._load(folder, is_rollback=True)
             self._unreported = {"update": step, "other": step}
             _logger.warning("a shard has lost its parameters; all are back at step %d", step)
 
@@ -209,15 +214,16 @@ class ShardStore(AbstractStore):
 
     # Making and closing
 
-    def start(self, inits: Mapping[str, Init], seed: int) -> None:
+    def start(self, inits: Mapping[str, Init], seed: int) -> bool:
         """Attach to the tables if the group has some already; else as on one machine."""
         try:
-            _again(functools.partial(self._start, inits, seed))
+            return _again(functools.partial(self._start, inits, seed))
         except BaseException:
             self._finalizer()
             raise
 
-    def _start(self, inits: Mapping[str, Init], seed: int) -> None:
+    @folders.waiting_for_lock
+    def _start(self, inits: Mapping[str, Init], seed: int) -> bool:
         folder = self._settings.folder
         with self._paused(holds_signals=False) as status:
             step = self._target.control(GlobalStep())  # raises if the group is closed
@@ -225,8 +231,8 @@ class ShardStore(AbstractStore):
             if status.version is not None:
                 self._maker.join()
                 self.reader.last_step = status.version.step
-                return
-            has_checkpoint = folder is not None and checkpoint.has_checkpoint(folder)
+                return False
+            has_checkpoint = folder is not None and folders.can_resume(folder)
             if status.is_bound and not has_checkpoint:
                 raise UnavailableError(str(parameters_lost()))
             self._maker.check_fit()
@@ -239,6 +245,7 @@ class ShardStore(AbstractStore):
                 with contextlib.suppress(GradQuorumError):
                     self._maker.ask(ShardTables.leave, self._maker.token, not status.is_bound)
                 raise
+            return True
 
     def _initialize(self, inits: Mapping[str, Init], seed: int, step: int) -> None:
         self._maker.join()
@@ -250,7 +257,7 @@ class ShardStore(AbstractStore):
         self._commit(step, is_drawn=True)
 
     def _commit(self, step: int, *, is_drawn: bool) -> None:
-        self._maker.ask(ShardTables.commit, Version(secrets.token_bytes(8), step, is_drawn))
+        self._maker.ask(ShardTables.commit, Version(secrets.token_bytes(8), step, is_drawn), self._history)
         self.reader.last_step = step
 
     def close(self) -> None:
@@ -274,12 +281,7 @@ class ShardStore(AbstractStore):
         return self._recovering(export)
 
     def update(self, num_required: int, timeout: float | None) -> Update:
-        folder, optimizers = self._settings.folder, tuple(self._settings.optimizers.values())
-        if folder is not None and not self._has_checkpoint:  # so that there is always one to go back to
-            if not checkpoint.has_checkpoint(folder):
-                self.save(folder)
-            self._has_checkpoint = True
-
+        optimizers = tuple(self._settings.optimizers.values())
         update = functools.partial(self._taker.update, num_required, timeout, optimizers, self._settings.max_norm)
         record = self._recovering(update, "update")
         self.reader.last_step = record.step + 1
@@ -302,12 +304,27 @@ class ShardStore(AbstractStore):
 
     # Checkpoints
 
-    def save(self, folder: str) -> None:
+    @folders.waiting_for_lock
+    def save(self, folder: str, *, is_automatic: bool) -> None:
         def save() -> None:
             with self._paused():
-                checkpoint.save(folder, functools.partial(self._write, folder))
+                folders.save(folder, functools.partial(self._write, folder), self._history, is_automatic=is_automatic)
 
         self._recovering(save)
+
+    @folders.waiting_for_lock
+    def check_can_save(self, folder: str) -> None:
+        def check() -> None:
+            with self._paused():
+                folders.check_can_save(folder, self._settings, self._history, try_writing)
+
+        def try_writing() -> None:
+            checkpoint.try_writing(folder)
+            self._maker.ask(ShardTables.try_writing, folder)
+
+        self._recovering(check, "update")
+        if not checkpoint.has_checkpoint(folder):
+            self.save(folder, is_automatic=True)
 
     def _write(self, folder: str) -> checkpoint.Manifest:
         """Have each shard write its files, and return the manifest of all."""
@@ -320,12 +337,9 @@ class ShardStore(AbstractStore):
             raise OSError(errno.ENOENT, "expected a folder that the chief and all shards reach", folder) from error
         if len(set(versions)) > 1:
             raise parameters_lost()  # an update came between, after the coordinator's restart; the save is made again
-        tables = {}
-        for name in self._settings.tables:
-            shares = [saved[name] for saved in each if name in saved]
-            tables[name] = replace(shares[0], parts=[part for share in shares for part in share.parts])
-        return checkpoint.Manifest(versions[0].step, tables)
+        return checkpoint.joined(versions[0].step, self._settings.tables, each)
 
+    @folders.waiting_for_lock
     def restore(self, folder: str) -> None:
         def restore() -> None:
             with self._paused():
@@ -335,17 +349,23 @@ class ShardStore(AbstractStore):
 
         _again(restore)
 
-    def _load(self, folder: str) -> int:
+    def _load(self, folder: str, *, is_rollback: bool = False) -> int:
         """Fill the tables from a checkpoint, and return its step. The round follows when the pause ends."""
-        with checkpoint.opened(folder, self._settings) as manifest:
+        with folders.opened(folder, self._settings) as manifest:
+            if is_rollback and not self._history.has(manifest):
+                raise UnavailableError(
+                    f"the parameters are lost: a shard has died, and {folder} no longer has this training's "
+                    f"checkpoint, but {manifest.describe()}; to go on from that or another one, call load"
+                )
             self._maker.join()
             self._maker.ask(ShardTables.work, checkpoint.verify_tables, folder, manifest)
             self._maker.ask(ShardTables.load, folder, manifest)
+        self._history = self._history.after_load(manifest)
         self._commit(manifest.step, is_drawn=False)
         return manifest.step
 
 
-def _again(fill: Callable[[], None]) -> None:
+def _again(fill: Callable[[], R]) -> R:
     """Make a call that fills the tables, and begin again if an actor dies meanwhile."""
     for _ in range(_MAX_ATTEMPTS - 1):
         with contextlib.suppress(ParametersLostError):

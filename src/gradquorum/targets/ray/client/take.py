@@ -19,7 +19,7 @@ from gradquorum.core.host.control import GetWaitStats
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.rounds.records import Merged
 from gradquorum.core.system.threads import Daemon
-from gradquorum.tables.optimizers import RowOptimizer
+from gradquorum.tables.optimizers import RowOptimizer, is_custom
 from gradquorum.targets.futures import LongWait, TakeFuture, log_waiting, outcome_of, try_to_resolve
 from gradquorum.targets.ray.client.session import Client, timeouts
 from gradquorum.targets.ray.protocol.messages import Detached, Void
@@ -121,7 +121,7 @@ class Taker:
         rates = None if is_scheduled else tuple([optimizer.learning_rate(0) for optimizer in optimizers])
 
         def call(seen: int) -> Any:
-            request = UpdateRequest(num_required, next(left), max_norm, rates, step)
+            request = UpdateRequest(num_required, next(left), max_norm, rates, step, any(map(is_custom, optimizers)))
             return client.submit(client.coordinator.update, client.token, seen, self._number, take, request)
 
         is_waiting = True

@@ -60,7 +60,7 @@ class UpdateHandler:
         async with self._turn:
             if incarnation != recovery.incarnation:
                 return recovery.void()
-            return await self._apply(session, number, detached, request.rates, request.max_norm)
+            return await self._apply(session, number, detached, request.rates, request)
 
     def _whole(self) -> Version:
         if self._binding.status.version is None:
@@ -73,18 +73,22 @@ class UpdateHandler:
         return round_.step != self._whole().step and round_.oldest_serial == round_.serial
 
     async def _apply(
-        self, session: Session, number: int, detached: Detached, rates: tuple[float, ...], max_norm: float | None
+        self, session: Session, number: int, detached: Detached, rates: tuple[float, ...], request: UpdateRequest
     ) -> Update | Void | None:
         recovery, key, factor = self._recovery, (session.token, number), None
         self._whole()
         plans = tuple([plan for plan in detached.plans if plan.member not in detached.left_out])
         self._check_shapes(plans)
-        if max_norm is not None:
+        if request.is_custom:
+            arguments = ShardTables.try_steps, {self._members[plan.member][0]: rates[plan.member] for plan in plans}
+            if await self._ask_shards(lambda _, shard: shard.on_tables.remote(*arguments)) is None:
+                return recovery.void()
+        if request.max_norm is not None:
             incarnation = recovery.incarnation
             norms = await self._ask_shards(lambda _, shard: shard.norm.remote(incarnation, plans))
             if norms is None:
                 return recovery.void()
-            factor = Norm.of(norms).factor(max_norm)
+            factor = Norm.of(norms).factor(request.max_norm)
         batch = None if session.ended.is_set() else self._takes.commit(session, number, final=True)
         if batch is None or batch.serial < self._binding.first_serial:
             return None

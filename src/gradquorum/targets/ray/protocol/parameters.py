@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from gradquorum.tables.folder import History
 from gradquorum.tables.table import TableLayout
 from gradquorum.targets.ray.protocol.messages import Plan, RollbackPoint, Stamp, TakeKey
 from gradquorum.targets.store import Update
@@ -39,6 +40,8 @@ class TableStatus(NamedTuple):
     """None unless they are whole."""
     last_update: tuple[TakeKey, Update] | None = None
     """For a chief that asks again because the coordinator died before it answered."""
+    history: History | None = None
+    """Tells a chief that attaches which checkpoints are this training's."""
 
 
 class UpdateRequest(NamedTuple):
@@ -51,6 +54,8 @@ class UpdateRequest(NamedTuple):
     """The learning rate of each member; None if they depend on the step, which is not known yet."""
     step: int | None
     """The step for which they hold; None for any."""
+    is_custom: bool = False
+    """Whether an optimizer is the user's own. Then the shards try its step before the round is delivered."""
 
 
 class RatesWanted(NamedTuple):

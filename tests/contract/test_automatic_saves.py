@@ -1,0 +1,199 @@
+"""Whoever gives `Parameters` a folder gets the training back, on every target (docs/parameters.md#checkpoints)."""
+
+import errno
+import fcntl
+import gc
+import os
+import shutil
+import signal
+import threading
+
+import numpy as np
+import pytest
+
+import gradquorum as gq
+from gradquorum.api import autosave
+from gradquorum.optim import SGD, Adagrad
+from gradquorum.tables import folder as folders
+from tests.support import TIMEOUT, wait_until
+from tests.tables.test_checkpoints import files_in
+
+MEMBERS = {"emb": gq.SparseSpec("float64", (4, 1)), "bias": gq.DenseSpec("float64", (1,))}
+
+
+@pytest.fixture
+def start(make, tmp_path):
+    """Make `Parameters` on the folder of the test, and close them in the end."""
+    made = []
+
+    def start(optimizer=None, **options):
+        made.append(gq.Parameters(make.group(MEMBERS), optimizer or SGD(1.0), checkpoint=tmp_path, **options))
+        return made[-1]
+
+    yield start
+    for params in made:
+        params._close()
+
+
+def train(params, num_steps, value=1.0):
+    for _ in range(num_steps):
+        assert params._group.apply({"emb": ([1], [[value]]), "bias": [1.0]}, params.step)
+        params.update(1, timeout=TIMEOUT)
+    return params
+
+
+def elsewhere(folder, **options):
+    """Return the `Parameters` of another program."""
+    return gq.Parameters(gq.AccumulatorGroup(MEMBERS), SGD(1.0), checkpoint=folder, **options)
+
+
+def saved_step(folder):
+    with elsewhere(folder) as params:
+        return params.step
+
+
+def test_parameters_that_are_dropped_are_saved_before_the_next_ones_resume(make, tmp_path):
+    train(gq.Parameters(make.group(MEMBERS), SGD(1.0), checkpoint=tmp_path), 3)
+    gc.collect()
+    with elsewhere(tmp_path) as params:
+        assert (params.step, params.export("bias").tolist()) == (3, [-3])
+
+
+def test_dropped_parameters_do_not_bring_a_removed_folder_back(make, tmp_path):
+    params = train(gq.Parameters(make.group(MEMBERS), SGD(1.0), checkpoint=tmp_path / "run"), 1)
+    shutil.rmtree(tmp_path / "run")
+    del params
+    gc.collect()
+    autosave.wait_for_dropped()
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(("num_steps", "warns"), [(4, False), (5, True)])
+def test_closing_between_two_periodic_saves_warns(start, tmp_path, caplog, num_steps, warns):
+    train(start(checkpoint_every=2), num_steps).close()
+    assert ("step 5 end unsaved" in caplog.text, saved_step(tmp_path)) == (warns, 4)
+
+
+def test_parameters_that_did_not_change_are_not_saved(start, tmp_path):
+    idle = start(init=gq.init.Uniform(0, 1))
+    idle.export("emb")
+    train(elsewhere(tmp_path), 2).close()
+    idle.close()
+    assert saved_step(tmp_path) == 2
+    before, resumed = files_in(tmp_path), start()
+    with pytest.raises(gq.DeadlineExceededError):
+        resumed.update(1, timeout=0)
+    resumed.close()
+    assert files_in(tmp_path) == before
+
+
+def test_load_from_another_folder_is_a_change_also_at_the_same_step(start, tmp_path):
+    with elsewhere(None, init={"bias": [7.0]}) as other:
+        other.save(tmp_path / "other")
+    with start() as params:
+        params.load(tmp_path / "other")
+    assert elsewhere(tmp_path).export("bias").tolist() == [7]
+
+
+def test_automatic_save_leaves_the_checkpoint_of_another_training_and_says_whose_it_is(start, tmp_path):
+    ours = train(start(checkpoint_every=2), 1)
+    train(elsewhere(None), 7).save(tmp_path)
+    with pytest.raises(gq.CheckpointError, match=f"that of step 7, saved by process {os.getpid()} on "):
+        train(ours, 1)
+    assert (ours.step, saved_step(tmp_path)) == (2, 7)
+    ours.save(tmp_path)
+    train(ours, 2)
+    assert saved_step(tmp_path) == 4
+
+
+def test_of_two_trainings_that_resumed_from_one_checkpoint_the_second_is_refused_before_it_begins(start, tmp_path):
+    train(elsewhere(tmp_path), 1).close()
+    second = start()
+    train(elsewhere(tmp_path), 1).close()
+    with pytest.raises(gq.CheckpointError, match="that of step 2"):
+        train(second, 1)
+    assert (second.step, second._group.num_accumulated()) == (1, 1)
+    second.load(tmp_path)
+    train(second, 1).close()
+    assert saved_step(tmp_path) == 3
+
+
+def test_close_that_is_refused_keeps_the_tables_once(start, tmp_path):
+    ours = train(start(), 1)
+    train(elsewhere(None), 7).save(tmp_path)
+    with pytest.raises(gq.CheckpointError):
+        ours.close()
+    ours.save(tmp_path / "rescued")
+    ours.close()
+    assert (saved_step(tmp_path), saved_step(tmp_path / "rescued"), "closed" in repr(ours)) == (7, 1, True)
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "value"), [(SGD(1.0), np.inf), (SGD(1.0), np.nan), (Adagrad(), 1e200)], ids=["inf", "nan", "state"]
+)
+def test_automatic_save_never_replaces_finite_tables_by_others(start, tmp_path, optimizer, value):
+    params = train(start(optimizer, checkpoint_every=2), 2)
+    before = files_in(tmp_path)
+    with pytest.raises(gq.CheckpointError, match=r"emb: expected finite .* step 4, got 1 .* of step 2 is kept"):
+        train(params, 2, value)
+    assert files_in(tmp_path) == before
+    params.load(tmp_path)
+    train(params, 2)
+    assert files_in(tmp_path) != before
+
+
+def test_infinities_that_the_checkpoint_has_too_are_saved(start, tmp_path):
+    params = train(start(init={"emb": [[-np.inf], [0], [0], [0]]}, checkpoint_every=1), 2)
+    with pytest.raises(gq.CheckpointError, match="got 2 that are not"):
+        train(params, 1, np.nan)
+    assert saved_step(tmp_path) == 2
+
+
+def test_folder_that_cannot_be_written_fails_the_first_update_and_keeps_its_round(start, tmp_path, monkeypatch):
+    def refuse(*paths):
+        raise OSError(errno.EROFS, "Read-only file system")
+
+    train(elsewhere(tmp_path), 1).close()
+    params = start()
+    with monkeypatch.context() as patch, pytest.raises(OSError, match="can save to, got 'Read-only") as caught:
+        patch.setattr(os, "replace", refuse)
+        train(params, 1)
+    assert (caught.value.errno, params.step, params.update(1, timeout=0).step) == (errno.EROFS, 1, 1)
+
+
+def test_name_that_cannot_be_stored_is_refused_before_the_training(tmp_path):
+    group = gq.AccumulatorGroup({"\udc80": MEMBERS["bias"]})
+    for call in (
+        lambda: gq.Parameters(group, SGD(), checkpoint=tmp_path),
+        lambda: gq.Parameters(group, SGD()).save(tmp_path),
+    ):
+        with pytest.raises(gq.InvalidArgumentError, match="names that UTF-8 can hold"):
+            call()
+
+
+@pytest.fixture
+def held_lock(tmp_path, monkeypatch):
+    """The descriptor by which another program holds the lock of a folder with a checkpoint."""
+    monkeypatch.setattr(folders, "_QUIET_SECONDS", 0.0)
+    train(elsewhere(tmp_path), 1).close()
+    descriptor = os.open(tmp_path, os.O_RDONLY)
+    yield descriptor
+    os.close(descriptor)
+
+
+@pytest.mark.parametrize("call", ["resume", "load", "save"])
+def test_wait_for_the_lock_is_logged_and_ctrl_c_ends_it(start, tmp_path, held_lock, caplog, run_thread, call):
+    def interrupt():
+        wait_until(lambda: f"waiting for the lock on {tmp_path}" in caplog.text)
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+
+    wait = start if call == "resume" else lambda params=start(): getattr(params, call)(tmp_path)  # noqa: B008
+    fcntl.flock(held_lock, fcntl.LOCK_EX)
+    with pytest.raises(KeyboardInterrupt):
+        run_thread(interrupt)
+        wait()
+    caplog.clear()
+    waiting = run_thread(wait)
+    wait_until(lambda: "waiting for the lock" in caplog.text)
+    fcntl.flock(held_lock, fcntl.LOCK_UN)
+    waiting.result()

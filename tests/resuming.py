@@ -1,0 +1,52 @@
+"""Runs a documented program twice: first it is killed after some updates, then it must go on from its checkpoint."""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).parents[1]
+
+_DRIVER = """
+import os, runpy, signal, sys
+import gradquorum as gq
+
+def update(self, *arguments, real=gq.Parameters.update, **options):
+    if self.step == int(os.environ["KILL_AT"]):
+        os.killpg(0, signal.SIGKILL)
+    record = real(self, *arguments, **options)
+    print("made step", record.step, flush=True)
+    return record
+
+gq.Parameters.update = update
+if os.environ["CLUSTER"]:
+    import ray
+    ray.init(address=os.environ["CLUSTER"])
+del sys.argv[0]
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+
+
+def program_of(page, folder):
+    """Write the first program of a page to a file, and return that."""
+    text = (ROOT / "docs" / page).read_text(encoding="utf-8")
+    (folder / "program.py").write_text(re.search(r"^```python\n(.*?)^```", text, re.MULTILINE | re.DOTALL)[1])
+    return folder / "program.py"
+
+
+def steps_after_kill(program, folder, kill_at, *arguments, cluster=""):
+    """Return the steps that the second run makes."""
+    for kill, code in (kill_at, -signal.SIGKILL), (-1, 0):
+        done = subprocess.run(
+            [sys.executable, "-c", _DRIVER, program, *arguments],
+            env={**os.environ, "KILL_AT": str(kill), "CLUSTER": cluster, "OMP_NUM_THREADS": "1"},
+            cwd=folder,
+            capture_output=True,
+            text=True,
+            timeout=200,
+            start_new_session=True,
+        )
+        assert done.returncode == code, done.stderr
+    return [int(step) for step in re.findall(r"^made step (\d+)", done.stdout, re.MULTILINE)]
