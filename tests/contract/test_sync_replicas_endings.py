@@ -383,3 +383,30 @@ def test_round_taken_when_ctrl_c_comes_is_the_next_run_s_or_dropped_with_a_word(
             assert sync.run(1, timeout=0) == 1
             assert [gradient.indices.tolist() for gradient in updates] == [[3]]
             assert (published, acc.published_step) == ([0], 1)
+
+
+def test_worker_without_a_chief_in_its_process_logs_its_traceback_before_it_leaves(make, caplog):
+    acc = make_acc(make, 1)
+    sync = gq.SyncReplicas(acc, 1, num_workers=1, update=None)
+    with pytest.raises(KeyError), sync.worker(0):
+        {}["no such column"]
+    assert "worker 0 of SyncReplicas has failed\nTraceback" in caplog.text
+    assert "KeyError: 'no such column'" in caplog.text
+
+
+@pytest.mark.ray
+def test_run_says_what_a_watched_task_has_raised(ray_cluster):
+    import gradquorum.ray as gqr
+
+    @ray_cluster.remote
+    def work(sync):
+        with sync.worker(0):
+            raise ValueError("no data")
+
+    acc = gq.SparseConditionalAccumulator("float32", (10, 1), target="ray", expected_workers=1, max_per_worker=1)
+    with gq.SyncReplicas(acc, 1, num_workers=1, update=ignore) as sync:
+        task = work.remote(sync)
+        ray_cluster.wait([task], timeout=TIMEOUT)
+        gqr.watch(acc, {0: task})
+        with pytest.raises(gq.UnavailableError, match="left: 0 raised ValueError: no data"):
+            sync.run(1, timeout=TIMEOUT)

@@ -58,6 +58,10 @@ class Requirement(NamedTuple):
                     raise
                 # Somebody has left just now.
 
+    def can_spare(self, num_late: int, group: AbstractAccumulator[Any]) -> bool:
+        """Tell whether the open round has its quorum without so many live workers."""
+        return num_late <= self.spare if self.fixed is None else group.num_accumulated() >= self.fixed
+
     def _out_of_reach(self, error: UnavailableError, group: AbstractAccumulator[Any]) -> UnavailableError:
         """Return an error that names the rule and what it needs, not what a single take asked for."""
         if error.live is None:  # the server is gone
@@ -67,7 +71,7 @@ class Requirement(NamedTuple):
         )
         return UnavailableError(
             f"num_required={rule!r}: {error.live} of {self.num_workers} workers live, {needed} gradients needed "
-            f"({group.num_accumulated()} are here); left: {', '.join(map(repr, error.left)) or 'nobody'}",
+            f"({group.num_accumulated()} are here); left: {str(error).partition('; left: ')[2]}",
             live=error.live,
             needed=needed,
             left=error.left,

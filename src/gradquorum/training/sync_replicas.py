@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import logging
 import os
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Self
@@ -27,6 +28,7 @@ from gradquorum.core.rounds.stats import heard_since_publication
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.system.locks import new_lock, try_acquire
 from gradquorum.targets.futures import LongWait
+from gradquorum.training.assigns import Assigns
 from gradquorum.training.requirement import check_membership, check_requirement
 from gradquorum.training.updates import AbstractUpdate, make_update
 from gradquorum.training.worker import ReplicaWorker
@@ -149,6 +151,7 @@ class SyncReplicas:
         check_membership(group, self._num_workers, self._max_per_worker)
         self._group: AbstractAccumulator[Any] = group
         self._update = None if update is None else make_update(group, update, params)
+        self._assigns = Assigns.of(self._update) if isinstance(self._update, Parameters) else None
         self._process = os.getpid()
         self._running = new_lock()
         self._failures: list[tuple[int, Exception]] = []
@@ -187,11 +190,28 @@ class SyncReplicas:
         number = as_integer("worker", worker)
         if not 0 <= number < self._num_workers:
             raise InvalidArgumentError(f"worker: expected 0 to {self._num_workers - 1}, got {number}")
-        return ReplicaWorker(self._group, number, self._max_per_worker, self._on_failure)
+        if self._assigns is not None:
+            self._assigns.threads[number] = threading.get_ident()
+        return ReplicaWorker(
+            self._group, number, self._max_per_worker, self._on_failure, self._before_step, self._on_leave
+        )
+
+    def _before_step(self, worker: int, timeout: float | None) -> None:
+        """Let a chief that is also a worker drop the older gradients before it adds a new one."""
+        if self._assigns is not None and self._is_chief:
+            thread = self._assigns.threads[worker] = threading.get_ident()
+            if thread == self._assigns.chief:
+                self._drop_before_assign(timeout)
+
+    def _on_leave(self, worker: int) -> None:
+        if self._assigns is not None:
+            self._assigns.threads[worker] = None
 
     def _on_failure(self, worker: int, error: Exception) -> None:
-        if self._is_chief:  # else there is no `run` to raise it
+        if self._is_chief:
             self._failures.append((worker, error))
+        else:  # no `run` raises it, and what started this process may keep it until somebody asks
+            _logger.error("worker %d of SyncReplicas has failed", worker, exc_info=error)
 
     # The chief
 
@@ -211,6 +231,9 @@ class SyncReplicas:
         First it publishes the current step, if necessary: the parameters as they are now belong to it. So workers
         continue from there if the step was lowered or an older state loaded since the last run. The training stays
         open: workers wait for the next `run` until `close` or the end of the ``with`` block.
+
+        If `Parameters.assign` was called since the last run, it first waits for the gradients that are being computed,
+        and drops them with the open round; the workers compute new ones. Backups get 10 seconds more than the others.
 
         Args:
             rounds: number of rounds; None to continue until the remaining workers cannot complete another one. Then it
@@ -259,6 +282,8 @@ class SyncReplicas:
             self._publish_current()
         take = functools.partial(self._take_for, update)
         try:
+            with _until_closed():
+                self._drop_before_assign(timeout)
             while rounds is None or made < rounds:
                 if self._taken is None:
                     if rounds is not None:
@@ -300,6 +325,11 @@ class SyncReplicas:
                 ) from None
         else:
             self._taken = take_with_step(self._group, num_required, timeout)
+
+    def _drop_before_assign(self, timeout: float | None) -> None:
+        if self._assigns is not None and isinstance(self._update, Parameters):
+            self._assigns.chief = threading.get_ident()
+            self._assigns.drop_older(self._update, self._group, self._requirement, self._max_per_worker, timeout)
 
     def _forget_outdated(self) -> None:
         """Drop the round kept by an interrupted `run` if the step was set since: it belongs to other parameters."""

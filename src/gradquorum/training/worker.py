@@ -11,6 +11,7 @@ from typing import Any, Self, SupportsFloat, cast
 
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.internal import begin_at, offer, spec_of, target_of
+from gradquorum.api.turns import turn
 from gradquorum.core.errors import (
     CancelledError,
     ClosedError,
@@ -34,8 +35,8 @@ class ReplicaWorker:
     """A worker of a `SyncReplicas`. Use it from one thread, in a ``with`` block; at its end the worker leaves.
 
     If the training is closed, the ``with`` block ends without an exception. Any other exception is raised as usual, and
-    if it is an `Exception`, also by `SyncReplicas.run` if that is in the same process. `SystemExit`,
-    `KeyboardInterrupt` and the like are not failures: the worker has simply left.
+    if it is an `Exception`, also by `SyncReplicas.run` if that is in the same process; if not, it is logged.
+    `SystemExit`, `KeyboardInterrupt` and the like are not failures: the worker has simply left.
 
     Iterate over it for the steps; `SyncReplicas` has an example. If the loop's body offers no gradient, the loop
     repeats the step. To count for the quorum without rows, call ``apply({})`` in a group, else ``apply(([], []))``.
@@ -49,11 +50,13 @@ class ReplicaWorker:
         worker: int,
         max_per_worker: int,
         report: Callable[[int, Exception], None],
+        before_step: Callable[[int, float | None], None] = lambda worker, timeout: None,
+        on_leave: Callable[[int], None] = lambda worker: None,
     ) -> None:
         self._group = group
         self._worker: Any = group.worker(worker)  # type: ignore[attr-defined]  # every concrete subclass has it
         self._max_per_worker = max_per_worker
-        self._report = report
+        self._report, self._before_step, self._on_leave = report, before_step, on_leave
         self._num_applied = 0
         """Gradients accepted for the step `_applied_step`."""
         self._applied_step: int | None = None
@@ -95,12 +98,17 @@ class ReplicaWorker:
             ClosedError: the training is closed, or this worker has left.
         """
         deadline = Deadline(check_timeout(timeout))
+        turn.token = None
         with self._detect_close():
+            self._before_step(self.name, deadline.timeout)
             while True:
                 try:
-                    return self._begin(deadline)
+                    step = self._begin(deadline)
                 except GradientsLostError:
                     self._wait_for = None  # the round may need them still
+                else:
+                    turn.token = object()
+                    return step
 
     def _begin(self, deadline: Deadline) -> int:
         published = None
@@ -169,6 +177,7 @@ class ReplicaWorker:
             InvalidArgumentError: the gradient is invalid. Nothing has changed. Other errors are those of that method.
         """
         options = {"weight": weight, "copy": copy, "timeout": timeout}
+        turn.token = None
         with self._detect_close():
             receipt = self._offer(gradient, options)
         if receipt.status is ApplyStatus.REFUSED and self._wait_for is not None and not self._has_warned:
@@ -212,7 +221,8 @@ class ReplicaWorker:
 
     def leave(self) -> None:
         """Leave the training; `num_required` then applies to the others. Leaving twice does nothing."""
-        self._left = True
+        self._left, turn.token = True, None
+        self._on_leave(self.name)
         with contextlib.suppress(ClosedError):
             self._worker.leave()
 

@@ -1,0 +1,97 @@
+"""`SyncReplicas` drops the gradients that were computed before an `assign` between two `run`s."""
+
+import threading
+
+import pytest
+
+import gradquorum as gq
+from tests.support import TIMEOUT
+
+
+@pytest.fixture
+def train(target, monkeypatch):
+    """Make a training of one number, which begins at 1."""
+    monkeypatch.setattr("gradquorum.training.worker._POLL_SECONDS", 0.02)
+    made = []
+
+    def train(num_required, num_workers):
+        members = {"w": gq.DenseSpec("float32", (1,))}
+        group = gq.AccumulatorGroup(members, target=target, expected_workers=num_workers, max_per_worker=1)
+        params = gq.Parameters(group, gq.optim.SGD(0.25), init={"w": [1.0]})
+        sync = gq.SyncReplicas(group, num_required, num_workers=num_workers, update=params)
+        made.extend([params, sync])
+        return sync, params
+
+    yield train
+    for one in made:
+        one.close()
+
+
+def gradient(params):
+    """Of the loss w²."""
+    return {"w": 2 * params.lookup({"w": None})["w"]}
+
+
+@pytest.mark.parametrize("has_arrived", [True, False])
+def test_gradient_from_before_an_assign_is_computed_again(train, run_thread, has_arrived):
+    sync, params = train(1, 1)
+    ready, go_on = threading.Event(), threading.Event()
+
+    def work():
+        with sync.worker(0) as worker:
+            for step in worker:
+                grads = gradient(params)
+                if step == 1 and not has_arrived:
+                    ready.set()
+                    assert go_on.wait(TIMEOUT)
+                worker.apply(grads)
+                if step == 1:
+                    ready.set()
+
+    call = run_thread(work)
+    sync.run(1, timeout=TIMEOUT)
+    assert ready.wait(TIMEOUT)
+    params.assign("w", None, [1.0])
+    assert sync.group.num_accumulated() == has_arrived
+    if not has_arrived:
+        with pytest.raises(gq.DeadlineExceededError) as caught:
+            sync.run(1, timeout=0.01)
+        assert caught.value.missing == (0,)
+        go_on.set()
+    another = gq.SyncReplicas(sync.group, 1, num_workers=1, update=params)
+    assert another.run(1, timeout=TIMEOUT) == 1
+    assert (params.export("w").item(), params.step) == (0.5, 2)
+    sync.close()
+    call.result()
+
+
+def test_chief_that_is_a_worker_keeps_its_gradient_from_after_an_assign(train):
+    sync, params = train(1, 1)
+    with sync.worker(0) as worker:
+        for value in 2.0, 4.0:
+            params.assign("w", None, [value])
+            worker.begin(timeout=TIMEOUT)
+            worker.apply(gradient(params))
+            sync.run(1, timeout=TIMEOUT)
+            assert params.export("w").item() == value / 2
+
+
+def test_backup_that_hangs_does_not_stop_the_training_after_an_assign(train, run_thread, monkeypatch, caplog):
+    monkeypatch.setattr("gradquorum.training.assigns._PATIENCE_SECONDS", 0.01)
+    sync, params = train(1, 2)
+    hanging = sync.worker(1)
+    run_thread(hanging.begin).result()
+
+    def work():
+        with sync.worker(0) as worker:
+            for _ in worker:
+                worker.apply(gradient(params))
+
+    call = run_thread(work)
+    sync.run(1, timeout=TIMEOUT)
+    params.assign("w", None, [1.0])
+    sync.run(1, timeout=TIMEOUT)
+    assert params.export("w").item() == 0.5
+    assert "workers [1] are late" in caplog.text
+    sync.close()
+    call.result()
