@@ -118,8 +118,8 @@ def test_weight_describes_the_table_but_cannot_be_computed_with(params):
     assert (weight.shape, weight.dtype, weight.device.type, weight.numel()) == ((10, 3), torch.float64, "cpu", 30)
     assert repr(module) == "EmbeddingBag('table', 10, 3, padding_idx=9, mode='mean')"
     assert f"{weight}" == "<weight 'table' of shape [10, 3], in Parameters>"
-    uses = [lambda: weight.T, lambda: weight.data, lambda: weight[:2], weight.norm, weight.detach]
-    for use in *uses, lambda: nn.functional.linear(torch.ones(3), weight), lambda: nn.init.normal_(weight):
+    uses = [lambda: weight.T, weight.data.norm, lambda: weight[:2], weight.norm, weight.detach().to_dense]
+    for use in *uses, lambda: nn.functional.linear(torch.ones(3), weight), weight.float().sum:
         with pytest.raises(gq.InvalidArgumentError, match="whose table is in Parameters"):
             use()
     assert not module.requires_grad_(False)(tensor([[1]])).requires_grad

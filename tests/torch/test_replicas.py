@@ -153,22 +153,15 @@ def test_replica_follows_the_parameters_whatever_became_of_the_step_before():
     assert_follows()
 
 
-def test_gradient_of_dense_layers_that_were_not_looked_up_is_refused():
+def test_gradient_of_an_earlier_step_or_of_an_ordinary_parameter_is_refused():
     model, ids = small(), tensor([1, 2])
     group, params = gqt.make_parameters(model, SGD)
     replica = gqt.make_replica(model, params)
 
-    def uncalled():
-        return nn.functional.linear(replica[0](ids), replica[1].weight, replica[1].bias)
-
+    early = replica(ids)
     for _ in range(2):
-        uncalled().sum().backward()
-        with pytest.raises(gq.InvalidArgumentError, match="in a block of fetch"):
-            gqt.apply_grad(group, replica)
-        with gqt.fetch(replica):
-            uncalled().sum().backward()
+        replica(ids).sum().backward()
         assert gqt.apply_grad(group, replica)
-    early = uncalled()
     with pytest.raises(RuntimeError, match="modified"):
         (early + replica(ids)).sum().backward()
     model[0] = gqt.Embedding(params, "0.weight")

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable
+import logging
 from typing import Any
 
 import numpy as np
@@ -15,20 +14,16 @@ from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arrays import as_index_vector, as_integer
 from gradquorum.torch.table_weight import SortedIds, TableWeight
+from gradquorum.torch.uses import not_compiled
 
-
-def not_compiled(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Keep `torch.compile` out of a function, like `torch.compiler.disable`, but without importing the compiler."""
-
-    @functools.wraps(function)
-    def call(*args: Any, **kwargs: Any) -> Any:
-        return (torch.compiler.disable(function) if torch.compiler.is_compiling() else function)(*args, **kwargs)
-
-    return call
+_logger = logging.getLogger("gradquorum")
 
 
 class AbstractEmbedding(torch.nn.Module):  # type: ignore[misc]
     """Base of the modules that look their rows up in `Parameters`. Their `state_dict` is empty."""
+
+    _replaces: tuple[str, frozenset[str]] = "", frozenset()
+    """In a replica: the path of the model's embedding, and the methods that its class adds to PyTorch's."""
 
     def __init__(self, params: Parameters, name: str, padding_idx: int | None) -> None:
         super().__init__()
@@ -43,6 +38,15 @@ class AbstractEmbedding(torch.nn.Module):  # type: ignore[misc]
             padding_idx %= self.num_embeddings
         self.padding_idx = padding_idx
 
+    def __getattr__(self, name: str) -> Any:
+        path, methods = self._replaces
+        if name in methods:
+            raise InvalidArgumentError(
+                f"{path or 'model'}: expected a plain embedding, got one whose own {name!r} is used; look all of it "
+                f"up with make_replica(whole=[{path!r}])"
+            )
+        return super().__getattr__(name)
+
     def extra_repr(self) -> str:
         """Describe the table and the options."""
         padding = "" if self.padding_idx is None else f", padding_idx={self.padding_idx}"
@@ -54,6 +58,10 @@ class AbstractEmbedding(torch.nn.Module):  # type: ignore[misc]
     def _load_from_state_dict(
         self, state: Any, prefix: str, metadata: Any, strict: bool, missing: Any, unexpected: list[str], errors: Any
     ) -> None:
+        _logger.warning(
+            "load_state_dict: the table %r is in Parameters and was not restored; use Parameters.save and load",
+            self.weight.member,
+        )
         unexpected.extend(key for key in state if key.startswith(prefix))
 
 

@@ -3,96 +3,41 @@
 from __future__ import annotations
 
 import contextlib
-import copy
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, TypeVar
 
 import numpy as np
 import torch
+from torch._C import DisableTorchFunctionSubclass as unguarded
 
 from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.torch.embeddings import AbstractEmbedding, Embedding, EmbeddingBag, not_compiled
+from gradquorum.torch.dense_weight import DenseLayers, DenseWeight, HeldForward, has_values
+from gradquorum.torch.embeddings import AbstractEmbedding
 from gradquorum.torch.parameters import EMBEDDINGS, check_model, find_tables, match_members
+from gradquorum.torch.stand_ins import copy_with
 from gradquorum.torch.table_weight import SortedIds, TableWeight
+from gradquorum.torch.uses import MemberWeight, lost_write
 
 M = TypeVar("M", bound=torch.nn.Module)
 
 _ATTRIBUTE = "_gradquorum_dense"
-"""Where a replica has its `_DenseLayers`."""
-
-
-class _DenseLayers:
-    """The parameters that a replica holds whole, and the hooks that refresh them when it or a part is called.
-
-    Attributes:
-        parameters: by member. They are known by identity, as wrappers may change their names.
-        is_fetched: whether a block of `fetch` has them, so that a call need not look them up.
-        is_fresh: whether they have been looked up for training since the last gradient was offered.
-    """
-
-    def __init__(self, params: Parameters, parameters: dict[str, Any]) -> None:
-        self.params, self.parameters = params, parameters
-        self.is_fetched = self.is_fresh = False
-        self._outermost: int | None = None
-        """The `id` of the module whose call has refreshed them, until it returns."""
-
-    def watch(self, replica: Any) -> None:
-        """Hook into a replica, and into each of its parts that has any of the parameters."""
-        ours = {id(parameter) for parameter in self.parameters.values()}
-        for module in replica.modules():
-            if any(id(parameter) in ours for parameter in module.parameters()):
-                enter, leave = (self.enter, self.leave) if module is replica else (self.enter_part, self.leave_part)
-                module.register_forward_pre_hook(enter, prepend=True)
-                module.register_forward_hook(leave, always_call=True)
-
-    @not_compiled
-    def enter(self, module: Any, args: Any) -> None:
-        self.look_up()
-        self._outermost = id(module)
-
-    @not_compiled
-    def leave(self, module: Any, args: Any, output: Any) -> None:
-        self._outermost = None
-
-    # `torch.compile` sees through these two, so that a replica's graph does not break at every layer.
-
-    def enter_part(self, module: Any, args: Any) -> None:
-        if not torch.compiler.is_compiling() and self._outermost in (None, id(module)):
-            self.enter(module, args)
-
-    def leave_part(self, module: Any, args: Any, output: Any) -> None:
-        if not torch.compiler.is_compiling() and self._outermost == id(module):
-            self._outermost = None
-
-    def look_up(self) -> None:
-        """Refresh the parameters, unless a block of `fetch` has."""
-        if self.parameters and not self.is_fetched:
-            self.refresh(self.params.lookup(dict.fromkeys(self.parameters)))
-
-    def refresh(self, arrays: Mapping[str, Any]) -> None:
-        """Make looked-up arrays the parameters' memory, without a copy where they fit."""
-        with torch.inference_mode(False):  # they may be trained later
-            for member, parameter in self.parameters.items():
-                values = torch.from_numpy(arrays[member].reshape(parameter.shape))
-                if not (parameter.is_cpu and parameter.dtype is values.dtype and parameter.is_contiguous()):
-                    values = torch.empty_like(parameter).copy_(values)
-                parameter.data = values
-                if not self.is_fresh:  # so that autograd refuses a graph that used the last step's values
-                    torch.autograd.graph.increment_version(parameter)
-        self.is_fresh |= torch.is_grad_enabled()
-
-    def __deepcopy__(self, memo: Any) -> _DenseLayers:
-        return _DenseLayers(self.params, copy.deepcopy(self.parameters, memo))
+"""Where a replica has its `DenseLayers`."""
+_ONE_READ = (torch.nn.Linear, torch.nn.LayerNorm, *EMBEDDINGS)
+"""Common layers that read all their weights at once, so that holding them would only cost time."""
 
 
 def make_replica(model: M, params: Parameters, *, whole: Iterable[str] = ()) -> M:
     """Return a copy of a model, of the same class, that computes with the current values of `Parameters`.
 
-    Its embeddings are this package's `Embedding` and `EmbeddingBag`, and no table is copied. Each call of the replica,
-    or of a part on its own, first looks up its dense parameters. Code that reads them without such a call, and a part
-    that is compiled on its own, need a block of `fetch`. Buffers, and frozen parameters that are no members, are copies
-    of the model's. It pickles wherever `params` does; `multiprocessing` then shares its buffers, like all tensors.
+    Its embeddings are this package's `Embedding` and `EmbeddingBag`, and no table is copied. Its dense parameters are
+    current whenever they are read. One lookup gets them for a whole call of the replica, block of `fetch`, or step of a
+    `SyncReplicas` worker; any other read is a lookup of its own. Views such as ``weight.data`` keep the values that
+    they had. Changing a parameter, also by `load_state_dict`, is an error.
+
+    Buffers, and frozen parameters that are no members, are copies of the model's. Hooks on parameters run in each
+    replica, on its own gradient. It pickles wherever `params` and those hooks do; `multiprocessing` then shares its
+    buffers, like all tensors.
 
     Args:
         model: the one that `params` were made from, or one like it, whose parameters may all be on ``meta``. It is not
@@ -102,7 +47,7 @@ def make_replica(model: M, params: Parameters, *, whole: Iterable[str] = ()) -> 
             `weight`. One whose weight another kind of layer shares is always kept.
 
     Raises:
-        InvalidArgumentError: the model does not fit the parameters, or has an embedding that cannot be replaced.
+        InvalidArgumentError: the model does not fit the parameters, or has a part that cannot be copied.
 
     Threads:
         Give each thread a replica of its own.
@@ -129,24 +74,29 @@ def make_replica(model: M, params: Parameters, *, whole: Iterable[str] = ()) -> 
     named = {name: one for name, one in model.named_parameters() if not isinstance(one, TableWeight)}
     members = match_members(named, params)
     tables = find_tables(model).keys() - _weights_of(model, whole)
-    substitutes: dict[int, Any] = {}  # by the `id` of what `deepcopy` must not copy
-    dense = _DenseLayers(params, {})
+    dense, weights = DenseLayers(params), dict[str, MemberWeight]()
     for name, member in members.items():
         one = named[name]
         if id(one) in tables:
-            substitutes[id(one)] = TableWeight(params, member, one.requires_grad)
+            weights[name] = TableWeight(params, member, one.requires_grad)
         else:
-            empty = torch.empty_like(one, device="cpu" if one.is_meta else one.device)
-            substitutes[id(one)] = dense.parameters[member] = torch.nn.Parameter(empty, one.requires_grad)
-    for path, module in model.named_modules():
-        if isinstance(module, EMBEDDINGS) and isinstance(weight := substitutes.get(id(module.weight)), TableWeight):
-            substitutes[id(module)] = _stand_in(path, module, weight)
-    replica = copy.deepcopy(model, substitutes)
+            weights[name] = DenseWeight(dense, member, one, one.requires_grad)
+    replica: M = copy_with(model, weights)
     setattr(replica, _ATTRIBUTE, dense)
-    dense.watch(replica)
-    with torch.no_grad():
-        dense.look_up()
+    for module in replica.modules():
+        if any(isinstance(one, DenseWeight) for one in module.parameters()):
+            module.register_load_state_dict_pre_hook(_check_state)
+            if type(module) not in _ONE_READ and type(module).forward is not torch.nn.Module.forward:
+                module.forward = HeldForward(dense, module)
     return replica
+
+
+def _check_state(module: Any, state: Mapping[str, Any], prefix: str, *_: Any) -> None:
+    """Refuse a `load_state_dict` that would change a dense weight, before it has loaded any of the module."""
+    for name, weight in module.named_parameters(remove_duplicate=False):
+        values = state.get(prefix + name)
+        if isinstance(weight, DenseWeight) and isinstance(values, torch.Tensor) and not has_values(weight, values):
+            raise lost_write(weight.member)
 
 
 def _weights_of(model: Any, whole: Any) -> set[int]:
@@ -158,30 +108,12 @@ def _weights_of(model: Any, whole: Any) -> set[int]:
     return {id(known[path].weight) for path in paths}
 
 
-def _stand_in(path: str, module: Any, weight: TableWeight) -> Any:
-    """Return our module for one of PyTorch's."""
-    is_bag = isinstance(module, torch.nn.EmbeddingBag)
-    hooks = [getattr(module, f"_{kind}_hooks") for kind in ("forward_pre", "forward", "backward_pre", "backward")]
-    is_plain = getattr(module.forward, "__func__", None) is EMBEDDINGS[is_bag].forward
-    if not is_plain or any(hooks) or len([*module.parameters(), *module.buffers()]) > 1:
-        raise InvalidArgumentError(
-            f"{path or 'model'}: expected a plain embedding, got a {type(module).__name__} with a forward, hooks or "
-            f"tensors of its own; move those to a module around it, or look all of it up with whole=[{path!r}]"
-        )
-    options = {"mode": module.mode, "include_last_offset": module.include_last_offset} if is_bag else {}
-    ours = (EmbeddingBag if is_bag else Embedding)(
-        weight.params, weight.member, padding_idx=module.padding_idx, **options
-    )
-    ours.weight = weight  # tied modules share it
-    return ours.train(module.training).to("cpu" if module.weight.is_meta else module.weight.device)
-
-
 @contextlib.contextmanager
 def fetch(replica: torch.nn.Module, ids: Mapping[Any, Any] | Iterable[tuple[Any, Any]] = ()) -> Iterator[None]:
     """Get the rows of several embeddings and all dense parameters in one lookup, for the calls in a ``with`` block.
 
-    Without it, each call of an embedding is a lookup, and so is each call of the replica. A call that needs other rows
-    than these still looks them up. Enter the block after the step has begun; `apply_grad` ends its effect.
+    Without it, each call of an embedding is a lookup, and the dense parameters are another. A call that needs other
+    rows than these still looks them up. Enter the block after the step has begun; `apply_grad` ends its effect.
 
     Args:
         replica: from `make_replica`.
@@ -205,18 +137,17 @@ def fetch(replica: torch.nn.Module, ids: Mapping[Any, Any] | Iterable[tuple[Any,
         raise InvalidArgumentError(f"replica: expected one from make_replica, got a plain {type(replica).__name__}")
     weights = _table_weights(replica)
     wanted = _group_ids(ids, weights, dense.params)
-    rows = dense.params.lookup(
-        dict.fromkeys(dense.parameters) | {member: one.distinct for member, one in wanted.items()}
-    )
+    rows = dense.params.lookup(dict.fromkeys(dense.weights) | {member: one.distinct for member, one in wanted.items()})
     try:
         dense.refresh(rows)
-        dense.is_fetched = True
+        dense.is_held = True
         for weight in weights:
             if weight.member in wanted and weight.params is dense.params:
                 weight.fetched = wanted[weight.member], rows[weight.member]
         yield
     finally:
-        _forget_fetched(dense, weights)
+        dense.is_held = False
+        _forget_fetched(weights)
 
 
 def _group_ids(ids: Any, weights: list[TableWeight], params: Parameters) -> dict[str, SortedIds]:
@@ -243,43 +174,44 @@ def offered_gradients(model: Any) -> Iterator[dict[str, Any]]:
     """Yield a model's gradients for `apply_grad`. Once they are offered, a replica's step is over.
 
     Raises:
-        InvalidArgumentError: they were computed on dense parameters that were not looked up for them.
+        InvalidArgumentError: some values of the model are in `Parameters`, but one that has a gradient is not.
     """
-    dense, weights = _find_dense(model), _table_weights(model)
+    named = dict(model.named_parameters())
+    weights = [one for one in named.values() if MemberWeight in type(one).__mro__]
+    dense = _find_dense(model)
     if dense is None and not weights:
-        yield dict(model.named_parameters())
+        yield named
         return
-    members = {} if dense is None or not dense.is_fresh else {id(one): name for name, one in dense.parameters.items()}
     grads: dict[str, Any] = {}
-    for name, parameter in model.named_parameters():
-        member = parameter.member if isinstance(parameter, TableWeight) else members.get(id(parameter))
-        grad = parameter.grad if parameter.requires_grad else None
-        if grad is None:
-            grads.setdefault(member or name, None)
-        elif member is None:
-            remedy = "use make_replica" if dense is None else "call the replica, or compute in a block of fetch"
-            raise InvalidArgumentError(
-                f"{name}: expected a gradient of values that were looked up in this step, got one of others; {remedy}"
-            )
-        else:
-            other = grads.get(member)  # of another module for the same table
-            grads[member] = (grad if grad.ndim else grad[None]) if other is None else other + grad
+    with unguarded():
+        for name, parameter in named.items():
+            member = parameter.member if MemberWeight in type(parameter).__mro__ else None
+            grad = parameter.grad if parameter.requires_grad else None
+            if grad is None:
+                grads.setdefault(member or name, None)
+            elif member is None:
+                raise InvalidArgumentError(
+                    f"{name}: expected a gradient of values that are in Parameters, got one of an ordinary parameter; "
+                    "use make_replica, and give the replica no new parameters"
+                )
+            else:
+                other = grads.get(member)  # of another module for the same table
+                grads[member] = (grad if grad.ndim else grad[None]) if other is None else other + grad
     yield grads
     if dense is not None:
-        dense.is_fresh = False
-        _forget_fetched(dense, weights)
+        dense.end_step()
+        _forget_fetched([one for one in weights if type(one) is TableWeight])
 
 
-def _find_dense(model: Any) -> _DenseLayers | None:
+def _find_dense(model: Any) -> DenseLayers | None:
     """Return the dense layers of a replica, which may be inside wrappers such as that of `torch.compile`."""
     return next((vars(module)[_ATTRIBUTE] for module in model.modules() if _ATTRIBUTE in vars(module)), None)
 
 
 def _table_weights(model: Any) -> list[TableWeight]:
-    return [parameter for parameter in model.parameters() if isinstance(parameter, TableWeight)]
+    return [parameter for parameter in model.parameters() if type(parameter) is TableWeight]
 
 
-def _forget_fetched(dense: _DenseLayers, weights: list[TableWeight]) -> None:
-    dense.is_fetched = False
+def _forget_fetched(weights: list[TableWeight]) -> None:
     for weight in weights:
         weight.fetched = None

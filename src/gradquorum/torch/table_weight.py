@@ -7,24 +7,19 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from torch._C import DisableTorchFunctionSubclass as unguarded
 
 from gradquorum.api.internal import tables_of
 from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables.settings import TableSpec, check_ids, check_member
+from gradquorum.torch.uses import NEED_NO_NUMBERS, MemberWeight, find, lost_write, name_of, written_by
 
 DTYPES = {np.dtype("float32"): torch.float32, np.dtype("float64"): torch.float64}
 """PyTorch's name for each dtype that a table can have."""
 
-_ALLOWED = frozenset(
-    {"size", "dim", "numel", "nelement", "element_size", "__len__", "is_floating_point", "is_complex", "get_device"}
-    | {"requires_grad_", "register_hook", "register_post_accumulate_grad_hook", "grad", "backward", "__set__"}
-    | {"__format__", "__dir__"}
-    | {"to", "cpu", "cuda", "float", "double", "_has_compatible_shallow_copy_type"}  # for `Module.to` and its kin
-)
-"""Functions that need no numbers of the weight."""
-_VIEWS = frozenset({"data", "T", "mT", "H", "mH", "real"})
-"""Attributes that do."""
+_CONVERSIONS = frozenset({"to", "cpu", "cuda", "float", "double", "half", "bfloat16", "type", "type_as"})
+"""Functions that need the numbers of their first argument only."""
 
 
 class SortedIds(NamedTuple):
@@ -66,7 +61,7 @@ class SortedIds(NamedTuple):
         return place if place < len(self.distinct) and self.distinct[place] == row else None
 
 
-class TableWeight(torch.nn.Parameter):  # type: ignore[misc]
+class TableWeight(MemberWeight):
     """An empty sparse tensor of a table's shape, which refuses to be computed with.
 
     Autograd gathers the gradients of the looked-up rows in its `.grad`. So accumulation, `zero_grad`, freezing and
@@ -79,8 +74,9 @@ class TableWeight(torch.nn.Parameter):  # type: ignore[misc]
         fetched: ids and their distinct rows, while a block of `fetch` lasts.
     """
 
+    OWN_ATTRIBUTES = ("params", "member", "table", "fetched")
+
     params: Parameters
-    member: str
     table: TableSpec
     fetched: tuple[SortedIds, NDArray[Any]] | None
 
@@ -121,25 +117,38 @@ class TableWeight(torch.nn.Parameter):  # type: ignore[misc]
 
     @classmethod
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        name = function.__name__
-        if name == "__get__":
-            name = getattr(function.__self__, "__name__", "")
-            is_allowed = name not in _VIEWS
-        else:
-            is_allowed = name in _ALLOWED
-        if not is_allowed:
-            member = next((f" {one.member!r}" for one in args if isinstance(one, cls)), "")
-            raise InvalidArgumentError(
-                f"{name}: expected a tensor with numbers, got the weight{member}, whose table is in Parameters; call "
-                "its module with ids, or name the module in make_replica(whole=)"
-            )
-        return super().__torch_function__(function, types, args, kwargs or {})
+        name, kwargs = name_of(function), kwargs or {}
+        with unguarded():
+            if name in NEED_NO_NUMBERS or name == "__format__":
+                if args and (name.endswith("_like") or name.startswith("new")):
+                    args = _dense_like(args[0]), *args[1:]
+                return function(*args, **kwargs)
+            weight = find(cls, (*args, *kwargs.values()))[0]
+            if name in _CONVERSIONS:
+                result = function(args[0], *map(_dense_like, args[1:]), **kwargs)
+                is_new = args[0] is weight and result is not weight and isinstance(result, torch.Tensor)
+                return cls._without_numbers(weight, result) if is_new else result
+            if name in ("data", "detach"):
+                return cls._without_numbers(weight, weight.detach())
+            if name == "share_memory_":
+                return weight
+            if name == "data=" and all(isinstance(one, cls) and one.member == weight.member for one in args):
+                return function(*args)  # as in `Module.to`
+        if written := find(cls, [written_by(name, args, kwargs)]):
+            raise lost_write(written[0].member)
+        raise InvalidArgumentError(
+            f"{name}: expected a tensor with numbers, got the weight {weight.member!r}, whose table is in Parameters; "
+            "call its module with ids, or name the module in make_replica(whole=)"
+        )
 
-    def __reduce_ex__(self, protocol: Any) -> tuple[object, ...]:
-        return type(self), (self.params, self.member, self.requires_grad)
+    def _without_numbers(self, empty: Any) -> TableWeight:
+        """Return a conversion or a view of this one as a weight, so that it is not taken for a table of zeros."""
+        other: TableWeight = self._make_subclass(TableWeight, empty.detach(), False)
+        other.params, other.member, other.table, other.fetched = self.params, self.member, self.table, None
+        return other
 
-    def __deepcopy__(self, memo: Any) -> TableWeight:
-        return type(self)(self.params, self.member, self.requires_grad)
+    def _arguments(self, memo: Any) -> tuple[Any, ...]:
+        return self.params, self.member, self.requires_grad
 
     def __repr__(self) -> str:
         return f"<weight {self.member!r} of shape {list(self.table.shape)}, in Parameters>"
@@ -161,6 +170,13 @@ class _Rows(torch.autograd.Function):  # type: ignore[misc]
         else:
             ids, grad = np.delete(ids, padding), torch.cat([grad[:padding], grad[padding + 1 :]])
         return _as_sparse(ids, grad, table).to(device), None, None, None
+
+
+def _dense_like(argument: Any) -> Any:
+    """Return for a table's weight a dense tensor like it, without memory: what is made after it must not be sparse."""
+    if not isinstance(argument, TableWeight):
+        return argument
+    return torch.empty((), dtype=argument.dtype, device=argument.device).expand(argument.shape)
 
 
 def _as_sparse(ids: NDArray[np.int64], rows: Any, table: TableSpec) -> Any:
