@@ -96,7 +96,8 @@ def test_replica_that_never_trains_reads_the_current_values(target, start):
 
 
 def test_step_of_a_worker_looks_the_dense_layers_up_once_even_after_a_skipped_batch(target, start, monkeypatch):
-    group, params, replica = start(Model(), num_workers=1)
+    group, params, _ = start(Model(), num_workers=1)
+    replica = gqt.make_replica(Model(), params, whole=["item"])  # on the chief's handle, which knows of an assign
     calls, lookup = [], gq.Parameters.lookup
     monkeypatch.setattr(gq.Parameters, "lookup", lambda self, ids: calls.append(ids) or lookup(self, ids))
     with gq.SyncReplicas(group, 1, num_workers=1, update=params) as sync, sync.worker(0) as worker:
@@ -108,6 +109,8 @@ def test_step_of_a_worker_looks_the_dense_layers_up_once_even_after_a_skipped_ba
             assert loss.item() == 3 * value + 2
             assert sum("shift" in ids for ids in calls) == 1
             assert len(calls) == 3
+        params.assign("shift", None, [5.0])
+        assert replica.shift.item() == 5
         worker.apply({})
         params.assign("shift", None, [4.0])
         assert replica.shift.item() == 4

@@ -11,7 +11,7 @@ from torch._C import DisableTorchFunctionSubclass as unguarded
 from torch._C import _is_alias_of
 from torch.compiler import is_compiling
 
-from gradquorum.api.parameters import Parameters
+from gradquorum.api.parameters import Parameters, num_assigns
 from gradquorum.api.turns import turn
 from gradquorum.torch.uses import NEED_NO_NUMBERS, MemberWeight, find, lost_write, name_of, not_compiled, written_by
 
@@ -33,14 +33,14 @@ class DenseLayers:
         self.weights: dict[str, DenseWeight] = {}
         self.is_held = self.is_plain = self._was_held = False
         self._marks: dict[str, tuple[int, int]] = {}
-        self._turn: object | None = None
-        """The last turn in which all were looked up."""
+        self._turn: tuple[object, int] | None = None
+        """The last turn in which all were looked up, and the number of assigns until then."""
         self._offered: set[str] = set()
         """The members that have not been looked up since a gradient was offered."""
 
     def make_current(self, members: Iterable[str]) -> None:
         """Look members up, unless they are held."""
-        if self.is_held or (turn.token is not None and turn.token is self._turn):
+        if self.is_held or (turn.token is not None and self._turn == (turn.token, num_assigns(self.params))):
             return
         wanted = dict.fromkeys(members if turn.token is None else self.weights)
         if wanted:
@@ -58,7 +58,7 @@ class DenseLayers:
                 if member in self._offered:  # so that autograd refuses a graph that used the last step's values
                     self._offered.remove(member)
                     torch.autograd.graph.increment_version(weight)
-        self._turn = turn.token
+        self._turn = turn.token, num_assigns(self.params)
 
     @not_compiled
     def hold(self) -> None:

@@ -8,11 +8,13 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from traceback import format_exception
 from typing import Any, Self
 
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.internal import close_training, take_with_step, target_of
 from gradquorum.api.parameters import Parameters
+from gradquorum.api.turns import turn
 from gradquorum.core.errors import (
     CancelledError,
     ClosedError,
@@ -211,7 +213,7 @@ class SyncReplicas:
         if self._is_chief:
             self._failures.append((worker, error))
         else:  # no `run` raises it, and what started this process may keep it until somebody asks
-            _logger.error("worker %d of SyncReplicas has failed", worker, exc_info=error)
+            _logger.error("worker %d of SyncReplicas has failed\n%s", worker, "".join(format_exception(error)))
 
     # The chief
 
@@ -276,7 +278,7 @@ class SyncReplicas:
             self._running.release()
 
     def _run(self, update: AbstractUpdate | Parameters, rounds: int | None, timeout: float | None) -> int:
-        made = 0
+        made, turn.token = 0, None  # this thread may be a worker, too
         self._forget_outdated()
         if not self._has_shards:
             self._publish_current()
