@@ -13,7 +13,15 @@ from torch.compiler import is_compiling
 
 from gradquorum.api.parameters import Parameters, num_assigns
 from gradquorum.api.turns import turn
-from gradquorum.torch.uses import NEED_NO_NUMBERS, MemberWeight, find, lost_write, name_of, not_compiled, written_by
+from gradquorum.torch.member_weight import (
+    NEED_NO_NUMBERS,
+    MemberWeight,
+    find,
+    lost_write,
+    name_of,
+    not_compiled,
+    written_by,
+)
 
 
 class DenseLayers:

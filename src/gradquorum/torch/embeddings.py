@@ -13,8 +13,8 @@ from torch.nn.functional import embedding_bag
 from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arrays import as_index_vector, as_integer
+from gradquorum.torch.member_weight import not_compiled
 from gradquorum.torch.table_weight import SortedIds, TableWeight
-from gradquorum.torch.uses import not_compiled
 
 _logger = logging.getLogger("gradquorum")
 

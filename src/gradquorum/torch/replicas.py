@@ -14,10 +14,10 @@ from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch.dense_weight import DenseLayers, DenseWeight, HeldForward, has_values
 from gradquorum.torch.embeddings import AbstractEmbedding
+from gradquorum.torch.member_weight import MemberWeight, lost_write
 from gradquorum.torch.parameters import EMBEDDINGS, check_model, find_tables, match_members
 from gradquorum.torch.stand_ins import copy_with
 from gradquorum.torch.table_weight import SortedIds, TableWeight
-from gradquorum.torch.uses import MemberWeight, lost_write
 
 M = TypeVar("M", bound=torch.nn.Module)
 

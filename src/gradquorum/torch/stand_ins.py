@@ -11,9 +11,9 @@ import torch
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch.embeddings import Embedding, EmbeddingBag
+from gradquorum.torch.member_weight import MemberWeight
 from gradquorum.torch.parameters import EMBEDDINGS
 from gradquorum.torch.table_weight import TableWeight
-from gradquorum.torch.uses import MemberWeight
 
 _OF_ANY_MODULE = frozenset(vars(torch.nn.Module()))
 

@@ -13,7 +13,7 @@ from gradquorum.api.internal import tables_of
 from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables.settings import TableSpec, check_ids, check_member
-from gradquorum.torch.uses import NEED_NO_NUMBERS, MemberWeight, find, lost_write, name_of, written_by
+from gradquorum.torch.member_weight import NEED_NO_NUMBERS, MemberWeight, find, lost_write, name_of, written_by
 
 DTYPES = {np.dtype("float32"): torch.float32, np.dtype("float64"): torch.float64}
 """PyTorch's name for each dtype that a table can have."""
