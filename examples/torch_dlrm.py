@@ -61,8 +61,8 @@ if __name__ == "__main__":
         group, params = gq.torch.make_parameters(model, gq.optim.Adagrad(0.05), target=server, num_workers=2)
         with gq.SyncReplicas(group, 2, num_workers=2, update=params) as sync:
             workers = torch.multiprocessing.spawn(train, (gq.torch.make_replica(model, params), sync), 2, join=False)
-            sync.run(STEPS, timeout=60)
-        for process in workers.processes:
-            process.join()
+            group.wait_for_workers(2, timeout=60)
+            sync.run(STEPS - params.step, timeout=60)
+        workers.join()
     gq.torch.load_parameters(model, params)
     print(f"accuracy {accuracy(model):.2f}")

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import gradquorum as gq
+from tests.resuming import steps_after_kill
 
 pytestmark = pytest.mark.frameworks
 ROOT = Path(__file__).parents[2]
@@ -138,6 +139,16 @@ def test_torch_dlrm():
     pytest.importorskip("torch")
     output = output_of(run(ROOT / "examples" / "torch_dlrm.py", OMP_NUM_THREADS="1"))
     assert float(output.removeprefix("accuracy ")) > 0.85  # the dense features alone give 0.62
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the process target is for Linux")
+def test_torch_dlrm_with_the_checkpoint_that_the_page_advises_resumes_after_a_kill(tmp_path):
+    pytest.importorskip("torch")
+    page = (ROOT / "docs" / "pytorch-and-jax.md").read_text(encoding="utf-8")
+    advice = re.search(r"`(checkpoint=[^`]+)`", page)[1]
+    code = (ROOT / "examples" / "torch_dlrm.py").read_text(encoding="utf-8")
+    (tmp_path / "program.py").write_text(code.replace("target=server,", f"target=server, {advice},"))
+    assert steps_after_kill("program.py", tmp_path, 70) == list(range(50, 150))
 
 
 @pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled")

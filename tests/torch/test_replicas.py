@@ -360,3 +360,10 @@ def test_refused_parameters_leave_no_group():
         gqt.make_parameters(small(), "SGD", shared_name="refused")
     with gq.AccumulatorGroup({"other": gq.DenseSpec("float32", (1,))}, "refused") as group:
         assert list(group.members) == ["other"], kept
+
+
+def test_parameters_whose_padding_row_was_only_set_to_zero_are_not_saved(tmp_path):
+    model = torch.nn.Embedding(5, 2, padding_idx=1, device="meta")
+    _, params = gqt.make_parameters(model, gq.optim.SGD(), checkpoint=tmp_path)
+    params.close()
+    assert list(tmp_path.iterdir()) == []

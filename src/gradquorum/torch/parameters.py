@@ -10,7 +10,7 @@ import numpy as np
 import torch
 
 from gradquorum.api.groups import AccumulatorGroup
-from gradquorum.api.parameters import Parameters
+from gradquorum.api.parameters import Parameters, mark_initial
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.names import renamed
 from gradquorum.core.inputs.specs import DenseSpec, Reduction, SparseSpec
@@ -87,6 +87,7 @@ def make_parameters(
             padding_idx = tables[id(one)].padding_idx if id(one) in tables else None
             if padding_idx is not None and isinstance(inits[name], Initializer) and not is_resumed:
                 params.assign(name, [padding_idx], np.zeros((1, one.shape[1]), specs[name].dtype))
+                mark_initial(params)
     except BaseException:
         group.close()
         raise

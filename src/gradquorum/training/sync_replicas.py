@@ -225,7 +225,7 @@ class SyncReplicas:
     @property
     def _has_shards(self) -> bool:
         """Whether the parameters are on Ray, where they outlive a chief, and their coordinator publishes the steps."""
-        return isinstance(self._update, Parameters) and not isinstance(target_of(self._group).address, str | None)
+        return isinstance(self._update, Parameters) and target_of(self._group).keeps_tables
 
     def run(self, rounds: int | None, *, timeout: float | None = None) -> int:
         """Run rounds: wait for the required gradients, update the parameters, publish the next step.
