@@ -339,6 +339,11 @@ def mark_initial(parameters: Parameters) -> None:
         parameters._autosave.mark_saved()
 
 
+def store_of(parameters: Parameters) -> AbstractStore:
+    """Return the store of parameters that this process has made."""
+    return parameters._open_store("update")
+
+
 def check_updates(parameters: Parameters, group: object) -> None:
     """Refuse parameters that this process cannot update from that group."""
     parameters._open_store("update")

@@ -20,6 +20,9 @@ from gradquorum.tables.share import Share, Slots
 _DRAWN_AT_ONCE = 1 << 14
 """Numbers: the temporaries of so many stay in the cache."""
 
+Part = dict[str, NDArray[Any]]
+"""Some `ids` `[n]` of a table, and their numbers `[n, width]` by column."""
+
 
 class TableLayout(NamedTuple):
     """All that it takes to make a table."""
@@ -104,10 +107,13 @@ class Table:
         self._engine.update_rows(step, self._rows, self._state, slots, as_matrix(values), threads)
         self.num_updates += 1
 
-    def parts(self, num_rows: int) -> Iterator[dict[str, NDArray[Any]]]:
+    def parts(self, num_rows: int) -> Iterator[Part]:
         """Yield all `ids` with their columns, at most so many at a time. The arrays may be the table's memory."""
-        for slots in slices(len(self), num_rows):
-            yield {"ids": self._slots.ids(slots), **{name: array[slots] for name, array in self._columns.items()}}
+        return map(self.part, slices(len(self), num_rows))
+
+    def part(self, slots: slice) -> Part:
+        """Return one of `parts`, for a range of slots below the table's length."""
+        return {"ids": self._slots.ids(slots), **{name: array[slots] for name, array in self._columns.items()}}
 
     def restore(self, part: Mapping[str, NDArray[Any]]) -> None:
         """Copy in what `parts` has given, of any shard. Ids of other shares are left out."""

@@ -69,6 +69,13 @@ def norm_of(values: NDArray[Any]) -> Norm:
 
 
 @np.errstate(all="ignore")
+def p_norm(values: NDArray[Any], order: float) -> float:
+    """Return the norm of an order above 0 of all the numbers of a real array."""
+    each = [float(np.linalg.norm(piece, order)) for piece in _pieces(values)]
+    return float(np.linalg.norm([0.0, *each], order))
+
+
+@np.errstate(all="ignore")
 def row_norms(values: NDArray[Any]) -> NDArray[np.float64]:
     """Return the norm of each `values[i]`, float64 `[len(values)]`; infinite where it passes float64."""
     norms = np.zeros(len(values))

@@ -13,7 +13,8 @@ from gradquorum.core.engine.records import DenseParts, SparseParts
 from gradquorum.core.errors import ClosedError, GradQuorumError, ResourceExhaustedError, UnavailableError
 from gradquorum.core.host.reducers import make_reducers
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
-from gradquorum.tables.table_set import Wanted, norm_of
+from gradquorum.core.values.norms import p_norm
+from gradquorum.tables.table_set import Wanted, norm_of, split
 from gradquorum.targets.ray.cluster import actor_id, find_actor, runtime_context
 from gradquorum.targets.ray.protocol.codec import unpack_plans, unpack_rows
 from gradquorum.targets.ray.protocol.messages import Entry, Failure, Key, Plan, RollbackPoint, Rows, Stamp, Void
@@ -131,6 +132,14 @@ class Shard:
     async def norm(self, incarnation: int, plans: Sequence[Plan]) -> Any:
         """Return the norm of this shard's part of a merged round."""
         return await self._work(incarnation, plans, lambda logs: norm_of(self._merged(logs)))
+
+    async def norms(self, incarnation: int, plans: Sequence[Plan], order: float) -> Any:
+        """Return the p-norm of this shard's part of each member of a merged round."""
+
+        def norms(logs: Logs) -> dict[str, float]:
+            return {name: p_norm(split(gradient)[1], order) for name, gradient in self._merged(logs)}
+
+        return await self._work(incarnation, plans, norms)
 
     async def on_tables(self, method: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
         """Call a method of `ShardTables`."""

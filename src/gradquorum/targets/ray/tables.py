@@ -16,6 +16,7 @@ from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.system.memory import available_bytes
 from gradquorum.tables import checkpoint
 from gradquorum.tables.folder import History
+from gradquorum.tables.table import Part
 from gradquorum.tables.table_set import TableSet, Wanted
 from gradquorum.targets.ray.protocol.messages import Stamp
 from gradquorum.targets.ray.protocol.parameters import Layout, Order, TableStatus, Version
@@ -108,8 +109,12 @@ class ShardTables:
         """Step the tables by the merged members of an order's plans. If that fails, they are no longer whole."""
         version, tables, self._stamp = self._whole(), self._allocated(), order.stamp
         self._set(version=None)
-        for write in tables.prepare(gradients, dict(zip(self._spec.members, order.rates, strict=False)), order.factor):
-            write()
+        for name, gradient in gradients:
+            rate, factor, optimizer = order.members[name]
+            if optimizer is not None:
+                tables[name].layout = tables[name].layout._replace(optimizer=optimizer)
+            for write in tables.prepare([(name, gradient)], {name: rate}, factor):
+                write()
         self._set(version=version._replace(step=order.step), last_update=order.update)
 
     async def try_steps(self, rates: Mapping[str, float]) -> None:
@@ -186,6 +191,20 @@ class ShardTables:
 
     async def assign(self, name: str, ids: NDArray[np.int64], rows: NDArray[Any]) -> None:
         self._allocated()[name].assign(ids, rows)
+
+    async def read_part(self, name: str, first: int, num_rows: int) -> tuple[Part, int]:
+        """Return so many of a table's ids with their columns, from a slot on, and its number of updates."""
+        self._whole()
+        table = self._allocated()[name]
+        part = table.part(slice(min(first, len(table)), min(first + num_rows, len(table))))
+        return {column: array.copy() for column, array in part.items()}, table.num_updates
+
+    async def write_part(self, name: str, part: Part) -> None:
+        """Replace rows with their optimizer's state."""
+        self._allocated()[name].restore(part)
+
+    async def set_num_updates(self, name: str, num_updates: int) -> None:
+        self._allocated()[name].num_updates = num_updates
 
     async def load(self, folder: str, manifest: checkpoint.Manifest) -> None:
         """Copy a checkpoint into the tables, which are not whole until `commit`."""

@@ -70,10 +70,14 @@ class Placement(NamedTuple):
         each = np.split(order, np.cumsum(np.bincount(owners))[:-1])
         return [(shard, positions) for shard, positions in enumerate(each) if len(positions)]
 
-    def pieces(self, name: str, num_rows: int) -> Iterator[slice]:
-        """Cut so many rows of a table into slices that one call may carry."""
+    def pieces(self, name: str, num_rows: int, num_columns: int = 1) -> Iterator[slice]:
+        """Cut so many rows of a table into slices that one call may carry, with so many numbers for each of a row's."""
+        return slices(num_rows, self.piece_size(name, num_columns))
+
+    def piece_size(self, name: str, num_columns: int) -> int:
+        """Return the length of such a slice."""
         shape, dtype = self.tables[name]
-        return slices(num_rows, _PIECE_BYTES // (8 + math.prod(shape[1:]) * dtype.itemsize))
+        return max(_PIECE_BYTES // (8 + num_columns * math.prod(shape[1:]) * dtype.itemsize), 1)
 
 
 class ShardReader(AbstractReader):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import functools
+import itertools
 import logging
 import os
 import secrets
@@ -33,6 +34,7 @@ from gradquorum.tables import checkpoint
 from gradquorum.tables import folder as folders
 from gradquorum.tables.initializers import Initializer
 from gradquorum.tables.settings import Init, Settings
+from gradquorum.tables.table import Part
 from gradquorum.tables.table_set import TableSet, Wanted
 from gradquorum.tables.view import Rows
 from gradquorum.targets.interface import AbstractTarget
@@ -41,7 +43,7 @@ from gradquorum.targets.ray.client.reader import Placement, ShardReader
 from gradquorum.targets.ray.client.session import Client, release_later
 from gradquorum.targets.ray.client.take import Taker
 from gradquorum.targets.ray.cluster import actor_id, shard_name
-from gradquorum.targets.ray.protocol.parameters import Layout, TableStatus, Version
+from gradquorum.targets.ray.protocol.parameters import Layout, MemberStep, TableStatus, Version
 from gradquorum.targets.ray.protocol.sharding import dense_shard
 from gradquorum.targets.ray.tables import ShardTables
 from gradquorum.targets.store import AbstractStore, Update, check_fit
@@ -114,7 +116,10 @@ class _Maker(Caller):
 class ShardStore(AbstractStore):
     """Keeps the tables on the shards of a round, and restores them from their checkpoint when a shard has died.
 
-    Guarded by ``_lock``: the pause of updates, ``_history``, ``_unreported`` and ``_is_closed``.
+    Guarded by ``_lock``: the pause of updates, ``_history``, ``_unreported``, ``_is_closed`` and ``num_loads``.
+
+    Attributes:
+        num_loads: how often this has loaded a checkpoint, which discards the open round and sets the step.
     """
 
     reader: ShardReader
@@ -138,7 +143,7 @@ class ShardStore(AbstractStore):
         self._lock = new_rlock()
         self._unreported: dict[str, int] = {}
         """The step of the last rollback, by the kinds of call that have not been told of it yet."""
-        self._is_closed = False
+        self._is_closed, self.num_loads = False, 0
         self._history = folders.History.new()
         self._finalizer = weakref.finalize(self, release_later, self._maker)
         self._finalizer.atexit = False
@@ -281,11 +286,25 @@ class ShardStore(AbstractStore):
         return self._recovering(export)
 
     def update(self, num_required: int, timeout: float | None) -> Update:
-        optimizers = tuple(self._settings.optimizers.values())
-        update = functools.partial(self._taker.update, num_required, timeout, optimizers, self._settings.max_norm)
+        optimizers, max_norm = self._settings.optimizers, self._settings.max_norm
+        return self._update(functools.partial(self._taker.update, num_required, timeout, optimizers, max_norm))
+
+    def update_members(self, num_gradients: int, steps: dict[str, MemberStep]) -> Update:
+        """Step some tables by a round that is complete, and drop the gradient of the others.
+
+        Raises:
+            DeadlineExceededError: the round does not hold so many gradients.
+        """
+        return self._update(functools.partial(self._taker.update_members, num_gradients, steps))
+
+    def _update(self, update: Callable[[], Update]) -> Update:
         record = self._recovering(update, "update")
         self.reader.last_step = record.step + 1
         return record
+
+    def norms(self, num_gradients: int, order: float) -> dict[str, float]:
+        """Return the p-norm of each member that is in a complete round, which stays. Raises like `update_members`."""
+        return self._taker.norms(num_gradients, order)
 
     def assign(self, name: str, ids: NDArray[np.int64] | None, rows: NDArray[Any]) -> None:
         def assign() -> None:
@@ -301,6 +320,42 @@ class ShardStore(AbstractStore):
             some = np.arange(piece.start, piece.stop) if ids is None else ids[piece]
             route = self._placement.route(name, some)
             self._maker.ask_some(ShardTables.assign, {shard: (name, some[at], rows[piece][at]) for shard, at in route})
+
+    def read_table(self, name: str, receive: Callable[[Part], None]) -> int:
+        """Pass a sparse member's rows and optimizer state to `receive`, in parts. Return its number of updates."""
+        size = self._placement.piece_size(name, 1 + len(self._settings.optimizers[name].state_names))
+
+        def read() -> int:
+            num_updates = 0
+            with self._paused():
+                for shard in range(len(self._client.shards)):
+                    for first in itertools.count(0, size):
+                        [(part, num_updates)] = self._maker.ask_some(
+                            ShardTables.read_part, {shard: (name, first, size)}
+                        )
+                        receive(part)
+                        if len(part["ids"]) < size:
+                            break
+            return num_updates
+
+        return self._recovering(read)
+
+    def write_table(self, name: str, columns: Mapping[str, NDArray[Any]], num_updates: int) -> None:
+        """Replace a sparse member's rows and optimizer state, given as whole columns, and its number of updates."""
+
+        def write() -> None:
+            with self._paused():
+                for piece in self._placement.pieces(name, len(columns["rows"]), len(columns)):
+                    ids = np.arange(piece.start, piece.stop)
+                    part = {"ids": ids, **{column: array[piece] for column, array in columns.items()}}
+                    each = {
+                        shard: (name, {column: array[at] for column, array in part.items()})
+                        for shard, at in self._placement.route(name, ids)
+                    }
+                    self._maker.ask_some(ShardTables.write_part, each)
+                self._maker.ask(ShardTables.set_num_updates, name, num_updates)
+
+        self._recovering(write)
 
     # Checkpoints
 
@@ -360,7 +415,7 @@ class ShardStore(AbstractStore):
             self._maker.join()
             self._maker.ask(ShardTables.work, checkpoint.verify_tables, folder, manifest)
             self._maker.ask(ShardTables.load, folder, manifest)
-        self._history = self._history.after_load(manifest)
+        self._history, self.num_loads = self._history.after_load(manifest), self.num_loads + 1
         self._commit(manifest.step, is_drawn=False)
         return manifest.step
 

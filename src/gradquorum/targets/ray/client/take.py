@@ -11,7 +11,7 @@ import concurrent.futures
 import contextlib
 import functools
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping
 from typing import Any, TypeVar, cast
 
 from gradquorum.core.errors import DeadlineExceededError, GradQuorumError, ResourceExhaustedError, UnavailableError
@@ -23,7 +23,7 @@ from gradquorum.tables.optimizers import RowOptimizer, is_custom
 from gradquorum.targets.futures import LongWait, TakeFuture, log_waiting, outcome_of, try_to_resolve
 from gradquorum.targets.ray.client.session import Client, timeouts
 from gradquorum.targets.ray.protocol.messages import Detached, Void
-from gradquorum.targets.ray.protocol.parameters import RatesWanted, UpdateRequest
+from gradquorum.targets.ray.protocol.parameters import MemberStep, RatesWanted, UpdateRequest
 from gradquorum.targets.ray.protocol.sharding import dense_shard, join_results, owned_copy
 from gradquorum.targets.store import Update
 
@@ -109,20 +109,36 @@ class Taker:
         return references, self.take(num_required, timeout, False, lambda detached: detached, merge)
 
     def update(
-        self, num_required: int, timeout: float | None, optimizers: Sequence[RowOptimizer], max_norm: float | None
+        self, num_required: int, timeout: float | None, optimizers: Mapping[str, RowOptimizer], max_norm: float | None
     ) -> Update:
         """Wait for a round, which the coordinator has the shards apply as soon as it is complete.
 
         Only if a learning rate is a function does the round come by here: the coordinator then asks for the rates.
         """
+
+        def steps_at(step: int) -> dict[str, MemberStep]:
+            return {name: MemberStep(optimizer.learning_rate(step)) for name, optimizer in optimizers.items()}
+
+        steps = None if any(callable(optimizer.lr) for optimizer in optimizers.values()) else steps_at(0)
+        request = UpdateRequest(num_required, timeout, max_norm, steps, None, any(map(is_custom, optimizers.values())))
+        return self._update(request, steps_at)
+
+    def update_members(self, num_gradients: int, steps: dict[str, MemberStep]) -> Update:
+        """Have the shards apply a round that is complete to some members, and drop the rest of it."""
+        return self._update(UpdateRequest(num_gradients, 0.0, None, steps, None), lambda _: steps)
+
+    def norms(self, num_gradients: int, order: float) -> dict[str, float]:
+        """Return the p-norm of each member that is in a complete round, which stays open."""
+        norms: dict[str, float] = self._client.ask(self._client.coordinator.norms, self._number, num_gradients, order)
+        return norms
+
+    def _update(self, request: UpdateRequest, steps_at: Callable[[int], dict[str, MemberStep]]) -> Update:
         self.reclaim()
-        client, left, take, step = self._client, timeouts(timeout), self._client.new_number(), None
-        is_scheduled = any(callable(optimizer.lr) for optimizer in optimizers)
-        rates = None if is_scheduled else tuple([optimizer.learning_rate(0) for optimizer in optimizers])
+        client, left, take = self._client, timeouts(request.timeout), self._client.new_number()
 
         def call(seen: int) -> Any:
-            request = UpdateRequest(num_required, next(left), max_norm, rates, step, any(map(is_custom, optimizers)))
-            return client.submit(client.coordinator.update, client.token, seen, self._number, take, request)
+            attempt = request._replace(timeout=next(left))
+            return client.submit(client.coordinator.update, client.token, seen, self._number, take, attempt)
 
         is_waiting = True
         try:
@@ -133,8 +149,7 @@ class Taker:
                     is_waiting = False  # so there is nothing to give back
                     raise
                 if type(answer) is RatesWanted:
-                    step = answer.step
-                    rates = tuple([optimizer.learning_rate(step) for optimizer in optimizers])
+                    request = request._replace(members=steps_at(answer.step), step=answer.step)
                 elif answer is None:  # its round was from before a load
                     take = client.new_number()
                 else:

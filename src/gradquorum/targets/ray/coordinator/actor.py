@@ -378,6 +378,11 @@ class Coordinator:
         return self.recovery.void() if found is None else await self._updates.update(*found, take, request)
 
     @_rpc
+    async def norms(self, token: bytes, incarnation: int, number: int, num_required: int, order: float) -> Any:
+        found = self._get(token, incarnation, number)
+        return self.recovery.void() if found is None else await self._updates.norms(found[1], num_required, order)
+
+    @_rpc
     async def pause_updates(self, token: bytes, incarnation: int, pause: int) -> Any:
         """Needs no handle: parameters may be saved after that of their maker is closed."""
         session = self._sessions.get(token)

@@ -7,15 +7,25 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from gradquorum.core.errors import parameters_lost
+import numpy as np
+
+from gradquorum.core.errors import DeadlineExceededError, parameters_lost
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
+from gradquorum.core.rounds.records import Batch
 from gradquorum.core.rounds.waiters import Handle
-from gradquorum.core.values.norms import Norm
+from gradquorum.core.values.norms import Norm, p_norm
 from gradquorum.targets.ray.coordinator.recovery import Recovery
 from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.coordinator.take import TakeQueue
 from gradquorum.targets.ray.protocol.messages import Detached, Failure, Plan, TakeKey, Void
-from gradquorum.targets.ray.protocol.parameters import Order, RatesWanted, TableStatus, UpdateRequest, Version
+from gradquorum.targets.ray.protocol.parameters import (
+    MemberStep,
+    Order,
+    RatesWanted,
+    TableStatus,
+    UpdateRequest,
+    Version,
+)
 from gradquorum.targets.ray.tables import ShardTables
 from gradquorum.targets.store import Update, check_round_fits
 
@@ -47,7 +57,7 @@ class UpdateHandler:
         if self._is_step_set():
             async with self._turn:
                 if incarnation == recovery.incarnation and self._is_step_set():
-                    await self._order(recovery.host.round.step)
+                    await self._order(recovery.host.round.step, (), {})
         if incarnation != recovery.incarnation:
             return recovery.void()
         self._whole()
@@ -55,12 +65,27 @@ class UpdateHandler:
         detached: Detached | Void | None = await self._takes.wait(session.token, number)
         if not isinstance(detached, Detached):
             return detached
-        if request.rates is None or request.step not in (None, detached.step):
+        if request.members is None or request.step not in (None, detached.step):
             return RatesWanted(detached.step)
         async with self._turn:
             if incarnation != recovery.incarnation:
                 return recovery.void()
-            return await self._apply(session, number, detached, request.rates, request)
+            return await self._apply(session, number, detached, request.members, request)
+
+    async def norms(self, handle: Handle, num_required: int, order: float) -> dict[str, float] | Void:
+        """Return the p-norm of each member of the open round, which must be complete, and stays open."""
+        recovery, incarnation = self._recovery, self._recovery.incarnation
+        held = recovery.host.round.snapshot(handle)  # keeps the rows on the shards
+        if held.num_gradients < num_required:
+            have = held.num_gradients
+            raise DeadlineExceededError(f"norms: have {have}, need {num_required}", have=have, need=num_required)
+        merged = recovery.host.merge(Batch(held.log, held.row_shapes, held.num_gradients, 0, held.step, 0, ()))
+        plans = [plan for plan in merged.members if plan.member not in merged.left_out]
+        each = await self._ask_shards(lambda _, shard: shard.norms.remote(incarnation, plans, order))
+        if each is None:
+            return recovery.void()
+        names = [self._members[plan.member][0] for plan in plans]
+        return {name: p_norm(np.array([norms.get(name, 0.0) for norms in each]), order) for name in names}
 
     def _whole(self) -> Version:
         if self._binding.status.version is None:
@@ -73,14 +98,15 @@ class UpdateHandler:
         return round_.step != self._whole().step and round_.oldest_serial == round_.serial
 
     async def _apply(
-        self, session: Session, number: int, detached: Detached, rates: tuple[float, ...], request: UpdateRequest
+        self, session: Session, number: int, detached: Detached, steps: dict[str, MemberStep], request: UpdateRequest
     ) -> Update | Void | None:
-        recovery, key, factor = self._recovery, (session.token, number), None
+        recovery, key = self._recovery, (session.token, number)
         self._whole()
-        plans = tuple([plan for plan in detached.plans if plan.member not in detached.left_out])
+        names = {i: name for i, (name, _) in enumerate(self._members) if name in steps and i not in detached.left_out}
+        plans = tuple([plan for plan in detached.plans if plan.member in names])
         self._check_shapes(plans)
         if request.is_custom:
-            arguments = ShardTables.try_steps, {self._members[plan.member][0]: rates[plan.member] for plan in plans}
+            arguments = ShardTables.try_steps, {name: steps[name].rate for name in names.values()}
             if await self._ask_shards(lambda _, shard: shard.on_tables.remote(*arguments)) is None:
                 return recovery.void()
         if request.max_norm is not None:
@@ -89,12 +115,13 @@ class UpdateHandler:
             if norms is None:
                 return recovery.void()
             factor = Norm.of(norms).factor(request.max_norm)
+            steps = {name: step._replace(factor=factor) for name, step in steps.items()}
         batch = None if session.ended.is_set() else self._takes.commit(session, number, final=True)
         if batch is None or batch.serial < self._binding.first_serial:
             return None
         del batch  # so that the order frees its rows, too
         record = Update(detached.step, detached.num_gradients, detached.workers)
-        is_made = await self._order(detached.step + 1, plans, rates, factor, (key, record))
+        is_made = await self._order(detached.step + 1, plans, steps, (key, record))
         return record if is_made else recovery.void()
 
     def _check_shapes(self, plans: tuple[Plan, ...]) -> None:
@@ -106,9 +133,8 @@ class UpdateHandler:
     async def _order(
         self,
         step: int,
-        plans: tuple[Plan, ...] = (),
-        rates: tuple[float, ...] = (),
-        factor: float | None = None,
+        plans: tuple[Plan, ...],
+        members: dict[str, MemberStep],
         update: tuple[TakeKey, Update] | None = None,
     ) -> bool:
         """Send the shards an update and publish its step at once; return False if the incarnation ends meanwhile."""
@@ -120,7 +146,7 @@ class UpdateHandler:
             recovery.host.round.publish(recovery.keeper, step)
             committed.capture(recovery.host, recovery.keeper)
             recorded, deliveries = committed.record()
-        order = Order(binding.stamp, step, plans, rates, factor, update, recorded)
+        order = Order(binding.stamp, step, plans, members, update, recorded)
         try:
             with recovery.updating() as freed:
                 if await self._ask_shards(lambda i, shard: shard.update.remote(order, freed.get(i, []))) is None:

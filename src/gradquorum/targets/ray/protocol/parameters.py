@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from gradquorum.tables.folder import History
+from gradquorum.tables.optimizers import RowOptimizer
 from gradquorum.tables.table import TableLayout
 from gradquorum.targets.ray.protocol.messages import Plan, RollbackPoint, Stamp, TakeKey
 from gradquorum.targets.store import Update
@@ -44,14 +45,24 @@ class TableStatus(NamedTuple):
     """Tells a chief that attaches which checkpoints are this training's."""
 
 
+class MemberStep(NamedTuple):
+    """How one update steps one table."""
+
+    rate: float
+    factor: float | None = None
+    """What the gradient is scaled by, if it is clipped."""
+    optimizer: RowOptimizer | None = None
+    """Takes the place of the table's, and is of the same kind."""
+
+
 class UpdateRequest(NamedTuple):
     """The chief's request for an update."""
 
     num_required: int
     timeout: float | None
     max_norm: float | None
-    rates: tuple[float, ...] | None
-    """The learning rate of each member; None if they depend on the step, which is not known yet."""
+    members: dict[str, MemberStep] | None
+    """Those to step; the others' gradient is dropped. None if rates depend on the step, which is not known yet."""
     step: int | None
     """The step for which they hold; None for any."""
     is_custom: bool = False
@@ -70,10 +81,8 @@ class Order(NamedTuple):
     stamp: Stamp
     step: int
     """That of the tables afterwards."""
-    plans: tuple[Plan, ...] = ()
-    rates: tuple[float, ...] = ()
-    factor: float | None = None
-    """What the gradient is scaled by, if it is clipped."""
+    plans: tuple[Plan, ...]
+    members: dict[str, MemberStep]
     update: tuple[TakeKey, Update] | None = None
     recorded: RollbackPoint | None = None
     """It has this update's delivery, and is stored with it, so that no gradient can count twice."""
