@@ -20,6 +20,7 @@ except ModuleNotFoundError as error:
 
 from gradquorum.api.legacy_names import set_public_module as _set_public_module
 from gradquorum.torch.assignment import assign_grads
+from gradquorum.torch.clipping import clip_grad_norm_
 from gradquorum.torch.embeddings import Embedding, EmbeddingBag
 from gradquorum.torch.gradients import apply_grad, take_grad
 from gradquorum.torch.micro_batches import MicroBatchAccumulator
@@ -33,6 +34,7 @@ __all__ = [
     "MicroBatchAccumulator",
     "apply_grad",
     "assign_grads",
+    "clip_grad_norm_",
     "fetch",
     "load_parameters",
     "make_parameters",

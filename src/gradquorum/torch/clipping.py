@@ -3,11 +3,73 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from typing import Any
 
 import torch
 
+from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.values.norms import Norm
+
+
+@torch.no_grad()  # type: ignore[untyped-decorator]
+def clip_grad_norm_(
+    parameters: torch.Tensor | Iterable[torch.Tensor],
+    max_norm: float,
+    norm_type: float | str = 2.0,
+    error_if_nonfinite: bool = False,
+    foreach: bool | None = None,
+) -> torch.Tensor:
+    """Do what `torch.nn.utils.clip_grad_norm_` does, also to sparse gradients and to those on a pool's shards.
+
+    All gradients are multiplied by ``min(max_norm / (norm + 1e-6), 1)``. A sparse one is replaced by a coalesced one.
+
+    Args:
+        parameters: those whose `.grad` is clipped, taken together.
+        max_norm: the bound.
+        norm_type: the order of the norm, such as 2 or ``"inf"``; above 0 if any gradient is sparse.
+        error_if_nonfinite: raise if the norm is NaN or infinite, in place of scaling by it.
+        foreach: as in PyTorch, for the dense gradients.
+
+    Returns:
+        The norm before clipping, without dims.
+
+    Raises:
+        InvalidArgumentError: `norm_type` is invalid. Nothing has changed.
+        RuntimeError: with `error_if_nonfinite`, the norm is not finite. Nothing has changed.
+
+    Example:
+        >>> import torch, gradquorum.torch as gqt
+        >>> embedding = torch.nn.Embedding(10, 1, sparse=True)
+        >>> embedding(torch.tensor([7, 7, 7, 7, 1, 1, 1])).sum().backward()
+        >>> gqt.clip_grad_norm_(embedding.parameters(), 1.0)
+        tensor(5.)
+        >>> embedding.weight.grad.values().ravel()
+        tensor([0.6000, 0.8000])
+    """
+    parameters = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
+    sparse = [one for one in parameters if one.grad is not None and one.grad.is_sparse]
+    dense = [one for one in parameters if one.grad is not None and not one.grad.is_sparse]
+    order = check_order(norm_type) if sparse else float(norm_type)
+    # A subclass, such as a gradient on the shards, measures and scales itself.
+    grads = [one.grad.coalesce() if type(one.grad) is torch.Tensor else one.grad for one in sparse]
+    parts = [grad.values() if type(grad) is torch.Tensor else grad.norm(order) for grad in grads]
+    parts = [one.grad for one in dense] + [part for part in parts if part.numel()]
+    norm = torch.nn.utils.get_total_norm(parts, order, error_if_nonfinite, foreach)
+    torch.nn.utils.clip_grads_with_norm_(dense, max_norm, norm, foreach)
+    factor = torch.clamp(float(max_norm) / (norm + 1e-6), max=1.0)
+    for parameter, grad in zip(sparse, grads, strict=True):
+        # Not in place: autograd lets the sparse gradients of two tables share their values.
+        parameter.grad = grad * factor.to(grad.device) if type(grad) is torch.Tensor else grad.mul_(factor)
+    return norm
+
+
+def check_order(norm_type: Any) -> float:
+    """Return the order of a norm to which the zeros that a sparse gradient leaves out add nothing."""
+    order = 2.0 if norm_type == "fro" else float(norm_type)
+    if not order > 0:
+        raise InvalidArgumentError(f"norm_type: expected a number above 0 for sparse gradients, got {norm_type!r}")
+    return order
 
 
 def scale_down(gradients: list[Any], max_norm: float) -> float:
