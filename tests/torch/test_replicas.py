@@ -341,7 +341,7 @@ BAD = {
     "got torch.float64": lambda p, r: gqt.load_parameters(small().double(), p),
     "expected a buffer with values": lambda p, r: gqt.make_replica(nn.BatchNorm1d(1, device="meta"), p),
     "whole: expected": lambda p, r: gqt.make_replica(small(), p, whole="0"),
-    "expected one from make_replica": lambda p, r: enter(gqt.fetch(small())),
+    "by row, got Linear": lambda p, r: enter(gqt.fetch(small(), {nn.Linear(1, 1): [1]})),
     "by row, got Embedding.10, 2": lambda p, r: enter(gqt.fetch(r, {small()[0]: [1]})),
     "ids: expected a mapping": lambda p, r: enter(gqt.fetch(r, tensor([1]))),
     "0.weight: expected ids from 0 to 9": lambda p, r: enter(gqt.fetch(r, {r[0]: np.array([10])})),

@@ -100,10 +100,7 @@ class Embedding(AbstractEmbedding):
         Raises:
             InvalidArgumentError: an id is outside the table. Other errors are those of `Parameters.lookup`.
         """
-        weight = self.weight
-        given = weight.check_ids(input)
-        ids, rows = weight.look_up(given, self.padding_idx)
-        return _Repeat.apply(rows, ids, given.shape).to(weight.device, weight.dtype)
+        return embed(self.weight, input, self.padding_idx)
 
 
 class EmbeddingBag(AbstractEmbedding):
@@ -147,46 +144,65 @@ class EmbeddingBag(AbstractEmbedding):
             InvalidArgumentError: an id is outside the table, or the arguments do not fit each other. Other errors are
                 those of `Parameters.lookup`.
         """
-        weight, factors = self.weight, per_sample_weights
-        given = weight.check_ids(input)
-        bounds = self._check_bounds(given, offsets)
-        if factors is not None:
-            if self.mode != "sum" or factors.shape != given.shape:
-                raise InvalidArgumentError(
-                    f"{weight.member}: per_sample_weights: expected mode='sum' and the ids' shape {list(given.shape)}, "
-                    f"got mode={self.mode!r} and {list(factors.shape)}"
-                )
-            factors = factors.reshape(-1).cpu()
-        ids, rows = weight.look_up(given, self.padding_idx)
-        is_linear = self.mode != "max" and not (factors is not None and factors.requires_grad)
-        pooled = (_Pool.apply if is_linear else _pool)(
-            rows, ids, bounds, self.mode, factors, ids.place_of(self.padding_idx)
-        )
-        return pooled.to(weight.device, weight.dtype)
-
-    def _check_bounds(self, given: NDArray[np.int64], offsets: Any) -> NDArray[np.int64]:
-        """Return where each bag begins among the flattened ids, and where the last one ends."""
-        if given.ndim == 2 and offsets is None:
-            return np.arange(len(given) + 1) * int(given.shape[1])
-        bounds = None if offsets is None else as_index_vector(offsets)
-        if given.ndim != 1 or bounds is None or bounds.ndim != 1:
-            raise InvalidArgumentError(
-                f"{self.weight.member}: expected ids [bags, size] without offsets, or ids [n] with offsets [bags], got "
-                f"ids {list(given.shape)} and offsets {None if bounds is None else list(bounds.shape)}"
-            )
-        got = bounds
-        if not self.include_last_offset:
-            bounds = np.append(bounds, len(given))
-        if not len(bounds) or bounds[0] != 0 or bounds[-1] != len(given) or (bounds[1:] < bounds[:-1]).any():
-            raise InvalidArgumentError(
-                f"{self.weight.member}: offsets: expected them to ascend from 0 to "
-                f"{'exactly' if self.include_last_offset else 'at most'} {len(given)}, the number of ids, got {got}"
-            )
-        return bounds
+        options = self.mode, self.include_last_offset, self.padding_idx
+        return embed_bags(self.weight, input, offsets, per_sample_weights, *options)
 
     def extra_repr(self) -> str:
         """Describe the table and the options."""
         return f"{super().extra_repr()}, mode={self.mode!r}"
+
+
+def embed(weight: TableWeight, input: Any, padding_idx: int | None) -> Any:
+    """Do what `Embedding` does."""
+    given = weight.check_ids(input)
+    ids, rows = weight.look_up(given, padding_idx)
+    return _Repeat.apply(rows, ids, given.shape).to(weight.device, weight.dtype)
+
+
+def embed_bags(
+    weight: TableWeight,
+    input: Any,
+    offsets: Any,
+    factors: Any,
+    mode: str,
+    include_last_offset: bool,
+    padding_idx: int | None,
+) -> Any:
+    """Do what `EmbeddingBag` does."""
+    given = weight.check_ids(input)
+    bounds = _check_bounds(weight.member, given, offsets, include_last_offset)
+    if factors is not None:
+        if mode != "sum" or factors.shape != given.shape:
+            raise InvalidArgumentError(
+                f"{weight.member}: per_sample_weights: expected mode='sum' and the ids' shape {list(given.shape)}, "
+                f"got mode={mode!r} and {list(factors.shape)}"
+            )
+        factors = factors.reshape(-1).cpu()
+    ids, rows = weight.look_up(given, padding_idx)
+    is_linear = mode != "max" and not (factors is not None and factors.requires_grad)
+    pooled = (_Pool.apply if is_linear else _pool)(rows, ids, bounds, mode, factors, ids.place_of(padding_idx))
+    return pooled.to(weight.device, weight.dtype)
+
+
+def _check_bounds(member: str, given: NDArray[np.int64], offsets: Any, include_last_offset: bool) -> NDArray[np.int64]:
+    """Return where each bag begins among the flattened ids, and where the last one ends."""
+    if given.ndim == 2 and offsets is None:
+        return np.arange(len(given) + 1) * int(given.shape[1])
+    bounds = None if offsets is None else as_index_vector(offsets)
+    if given.ndim != 1 or bounds is None or bounds.ndim != 1:
+        raise InvalidArgumentError(
+            f"{member}: expected ids [bags, size] without offsets, or ids [n] with offsets [bags], got "
+            f"ids {list(given.shape)} and offsets {None if bounds is None else list(bounds.shape)}"
+        )
+    got = bounds
+    if not include_last_offset:
+        bounds = np.append(bounds, len(given))
+    if not len(bounds) or bounds[0] != 0 or bounds[-1] != len(given) or (bounds[1:] < bounds[:-1]).any():
+        raise InvalidArgumentError(
+            f"{member}: offsets: expected them to ascend from 0 to "
+            f"{'exactly' if include_last_offset else 'at most'} {len(given)}, the number of ids, got {got}"
+        )
+    return bounds
 
 
 class _Repeat(torch.autograd.Function):  # type: ignore[misc]

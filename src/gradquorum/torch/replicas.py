@@ -115,8 +115,11 @@ def fetch(replica: torch.nn.Module, ids: Mapping[Any, Any] | Iterable[tuple[Any,
     Without it, each call of an embedding is a lookup, and the dense parameters are another. A call that needs other
     rows than these still looks them up. Enter the block after the step has begun; `apply_grad` ends its effect.
 
+    In the `loss_of` of a `WorkerPool` on Ray it gets the rows of the tables that are on the shards. On an ordinary
+    model, as in a pool on one machine, it does nothing.
+
     Args:
-        replica: from `make_replica`.
+        replica: from `make_replica`, or the model of a pool.
         ids: for embeddings of the replica the ids that they will be called with, of any shape: a mapping, or pairs, in
             which a module may come several times.
 
@@ -133,36 +136,45 @@ def fetch(replica: torch.nn.Module, ids: Mapping[Any, Any] | Iterable[tuple[Any,
     """
     check_model(replica)
     dense = _find_dense(replica)
-    if dense is None:
-        raise InvalidArgumentError(f"replica: expected one from make_replica, got a plain {type(replica).__name__}")
-    weights = _table_weights(replica)
-    wanted = _group_ids(ids, weights, dense.params)
-    rows = dense.params.lookup(dict.fromkeys(dense.weights) | {member: one.distinct for member, one in wanted.items()})
+    weights = [one for one in replica.parameters() if TableWeight in type(one).__mro__]
+    params = dense.params if dense is not None else weights[0].current_params() if weights else None
+    weights = [weight for weight in weights if weight.params is params]
+    wanted = _group_ids(ids, weights, is_replica=dense is not None)
+    asked = dict.fromkeys(dense.weights if dense else ()) | {member: one.distinct for member, one in wanted.items()}
+    if params is None or not asked:
+        yield
+        return
+    rows = params.lookup(asked)
     try:
-        dense.refresh(rows)
-        dense.is_held = True
+        if dense is not None:
+            dense.refresh(rows)
+            dense.is_held = True
         for weight in weights:
-            if weight.member in wanted and weight.params is dense.params:
+            if weight.member in wanted:
                 weight.fetched = wanted[weight.member], rows[weight.member]
         yield
     finally:
-        dense.is_held = False
+        if dense is not None:
+            dense.is_held = False
         _forget_fetched(weights)
 
 
-def _group_ids(ids: Any, weights: list[TableWeight], params: Parameters) -> dict[str, SortedIds]:
-    """Check the ids given to `fetch`, and return them by member."""
+def _group_ids(ids: Any, weights: list[TableWeight], *, is_replica: bool) -> dict[str, SortedIds]:
+    """Check the ids given to `fetch`, and return them by member. Only a replica may not name ordinary embeddings."""
     if isinstance(ids, torch.Tensor) or not isinstance(ids, Iterable):
         raise InvalidArgumentError(f"ids: expected a mapping of embeddings to ids, or pairs, got {type(ids).__name__}")
-    own = {id(weight): weight for weight in weights if weight.params is params}
+    own = {id(weight): weight for weight in weights}
     parts: dict[str, list[Any]] = {}
     sizes = {}
     for pair in ids.items() if isinstance(ids, Mapping) else ids:
         module, given = pair if isinstance(pair, tuple | list) and len(pair) == 2 else (pair, None)
-        weight = own.get(id(module.weight)) if isinstance(module, AbstractEmbedding) else None
+        is_embedding = isinstance(module, (AbstractEmbedding, *EMBEDDINGS))
+        weight = own.get(id(module.weight)) if is_embedding else None
+        if weight is None and is_embedding and not is_replica:
+            continue
         if weight is None:
             raise InvalidArgumentError(
-                f"ids: expected pairs of ids with embeddings that this replica looks up by row, got {module!r}"
+                f"ids: expected pairs of ids with embeddings that this model looks up by row, got {module!r}"
             )
         parts.setdefault(weight.member, []).append(weight.check_ids(given).ravel())
         sizes[weight.member] = weight.table.shape[0]
@@ -206,10 +218,6 @@ def offered_gradients(model: Any) -> Iterator[dict[str, Any]]:
 def _find_dense(model: Any) -> DenseLayers | None:
     """Return the dense layers of a replica, which may be inside wrappers such as that of `torch.compile`."""
     return next((vars(module)[_ATTRIBUTE] for module in model.modules() if _ATTRIBUTE in vars(module)), None)
-
-
-def _table_weights(model: Any) -> list[TableWeight]:
-    return [parameter for parameter in model.parameters() if type(parameter) is TableWeight]
 
 
 def _forget_fetched(weights: list[TableWeight]) -> None:

@@ -18,7 +18,7 @@ from gradquorum.torch.member_weight import NEED_NO_NUMBERS, MemberWeight, find, 
 DTYPES = {np.dtype("float32"): torch.float32, np.dtype("float64"): torch.float64}
 """PyTorch's name for each dtype that a table can have."""
 
-_CONVERSIONS = frozenset({"to", "cpu", "cuda", "float", "double", "half", "bfloat16", "type", "type_as"})
+CONVERSIONS = frozenset({"to", "cpu", "cuda", "float", "double", "half", "bfloat16", "type", "type_as"})
 """Functions that need the numbers of their first argument only."""
 
 
@@ -74,7 +74,7 @@ class TableWeight(MemberWeight):
         fetched: ids and their distinct rows, while a block of `fetch` lasts.
     """
 
-    OWN_ATTRIBUTES = ("params", "member", "table", "fetched")
+    OWN_ATTRIBUTES: tuple[str, ...] = ("params", "member", "table", "fetched")
 
     params: Parameters
     table: TableSpec
@@ -89,6 +89,10 @@ class TableWeight(MemberWeight):
         self: TableWeight = super().__new__(cls, _as_sparse(np.empty(0, np.int64), values, table), requires_grad)
         self.params, self.member, self.table, self.fetched = params, member, table, None
         return self
+
+    def current_params(self) -> Parameters:
+        """Return `params` for a lookup."""
+        return self.params
 
     def check_ids(self, ids: Any) -> NDArray[np.int64]:
         """Return a private copy of ids of any shape, all of which are rows of the table."""
@@ -113,7 +117,7 @@ class TableWeight(MemberWeight):
             places = known.searchsorted(ids.distinct)
             if np.array_equal(known.take(places, mode="clip"), ids.distinct):
                 return ids, fetched[1].take(places, axis=0)
-        return ids, self.params.lookup({self.member: ids.distinct})[self.member]
+        return ids, self.current_params().lookup({self.member: ids.distinct})[self.member]
 
     @classmethod
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -124,7 +128,7 @@ class TableWeight(MemberWeight):
                     args = _dense_like(args[0]), *args[1:]
                 return function(*args, **kwargs)
             weight = find(cls, (*args, *kwargs.values()))[0]
-            if name in _CONVERSIONS:
+            if name in CONVERSIONS:
                 result = function(args[0], *map(_dense_like, args[1:]), **kwargs)
                 is_new = args[0] is weight and result is not weight and isinstance(result, torch.Tensor)
                 return cls._without_numbers(weight, result) if is_new else result
