@@ -44,6 +44,7 @@ _LAZY = {
     "Parameters": ".api.parameters",
     "Server": ".api.server",
     "SyncReplicas": ".training",
+    "WorkerPool": ".pool.group_pool",
     "shared_table": ".tables",
 }
 """Public names that are loaded in the same way, with their modules."""
@@ -59,6 +60,7 @@ if TYPE_CHECKING:
     from gradquorum import typing as typing
     from gradquorum.api.parameters import Parameters
     from gradquorum.api.server import Server
+    from gradquorum.pool.group_pool import WorkerPool
     from gradquorum.tables.shared import shared_table
     from gradquorum.training import SyncReplicas
 
@@ -90,6 +92,7 @@ __all__ = [
     "UnavailableError",
     "Weighted",
     "Window",
+    "WorkerPool",
     "__version__",
     "attach",
     "connect",

@@ -4,6 +4,9 @@ from gradquorum.api.workers import DenseWorker, GroupWorker, SparseWorker
 from gradquorum.core.inputs.staleness import Staleness
 from gradquorum.core.rounds.arrivals import ArrivalReport
 from gradquorum.core.rounds.stats import Stats, WorkerStats
+from gradquorum.pool.group_pool import PoolStep
+from gradquorum.pool.loop import Steps
+from gradquorum.pool.schedule import PoolWorkerStats
 from gradquorum.tables.shared import ConsistentTable, SharedTable
 from gradquorum.tables.view import Rows
 from gradquorum.targets.store import Update
@@ -14,12 +17,15 @@ __all__ = [
     "ConsistentTable",
     "DenseWorker",
     "GroupWorker",
+    "PoolStep",
+    "PoolWorkerStats",
     "ReplicaWorker",
     "Rows",
     "SharedTable",
     "SparseWorker",
     "Staleness",
     "Stats",
+    "Steps",
     "Update",
     "WorkerStats",
 ]

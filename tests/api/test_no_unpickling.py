@@ -1,4 +1,7 @@
-"""Nothing in the package can unpickle, or make objects of bytes in another way that runs code."""
+"""No server, client or file reader can unpickle, or make objects of bytes in another way that runs code.
+
+Only a pool does, whose purpose is to run its chief's code: between that chief and the workers that it has started.
+"""
 
 import ast
 from pathlib import Path
@@ -59,14 +62,16 @@ def can_unpickle(source):
     return bool(UNPICKLERS & set(names_in(tree))) or makes_objects(tree)
 
 
-def test_nothing_in_the_package_can_unpickle():
+def test_nothing_in_the_package_but_the_pool_can_unpickle():
     sources = {path.relative_to(PACKAGE).as_posix(): path.read_text("utf-8") for path in PACKAGE.rglob("*.py")}
     assert {
         "core/checkpoint/files.py",
         "targets/process/server/connection.py",
         "targets/ray/protocol/codec.py",
     } <= sources.keys()
-    assert [name for name, source in sources.items() if can_unpickle(source)] == []
+    assert [name for name, source in sources.items() if can_unpickle(source)] == ["pool/pickling.py"]
+    users = {name.rpartition("/")[0] for name, source in sources.items() if "pool.pickling" in source}
+    assert users == {"pool", "torch/pool"}
 
 
 @pytest.mark.parametrize(

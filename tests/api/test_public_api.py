@@ -43,6 +43,7 @@ NAMES = [
     "Defer",
     "SyncReplicas",
     "Parameters",
+    "WorkerPool",
     "engine_name",
     "Server",
     "connect",

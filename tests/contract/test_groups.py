@@ -246,3 +246,9 @@ def test_group_row_shapes_of_members_are_fixed_each_by_itself(make):
         group.apply({"a": ([0], np.ones((1, 2), np.float32)), "b": ([0], np.ones((1, 2), np.float32))})
     taken = group.take(2, timeout=0)
     assert (taken["a"].values.shape, taken["b"].values.shape) == ((1, 2), (1, 3))
+
+
+def test_sparse_member_can_be_left_out_beside_a_large_gradient(make):
+    group = make.group({"rare": gq.SparseSpec("float32", (5, 1)), "large": gq.DenseSpec("float32", (100_000,))})
+    assert group.apply({"large": np.ones(100_000, np.float32)})
+    assert group.take(1).untouched == {"rare"}

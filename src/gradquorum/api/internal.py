@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_timeout
+from gradquorum.core.inputs.slices import check_group
 from gradquorum.core.inputs.specs import DenseSpec, RoundSpec, SparseSpec
 from gradquorum.core.rounds.records import Merged
 from gradquorum.core.values.receipts import ApplyReceipt
@@ -78,6 +79,14 @@ def offer(accumulator: Any, gradient: Any, options: Mapping[str, Any]) -> ApplyR
         )
     receipt: ApplyReceipt = getattr(accumulator, method)(gradient, **options)
     return receipt
+
+
+def apply_quietly(
+    group: AbstractAccumulator[Any], gradients: Mapping[str, Any], local_step: int, worker: int, weight: float
+) -> ApplyReceipt:
+    """Do what a group's `apply` does, for a caller that expects some gradients of step 0 to be stale."""
+    checked = check_group(group._spec.members, gradients)
+    return group._apply(checked, local_step, worker, None, weight, True, None, warn_stale=False)
 
 
 def begin_at(worker: Any, step: int) -> int:

@@ -26,12 +26,14 @@ from gradquorum.torch.gradients import apply_grad, take_grad
 from gradquorum.torch.micro_batches import MicroBatchAccumulator
 from gradquorum.torch.modules import module_specs
 from gradquorum.torch.parameters import load_parameters, make_parameters
+from gradquorum.torch.pool.pool import WorkerPool
 from gradquorum.torch.replicas import fetch, make_replica
 
 __all__ = [
     "Embedding",
     "EmbeddingBag",
     "MicroBatchAccumulator",
+    "WorkerPool",
     "apply_grad",
     "assign_grads",
     "clip_grad_norm_",

@@ -38,15 +38,19 @@ def module_specs(module: torch.nn.Module, reduction_type: Reduction = "MEAN") ->
         raise InvalidArgumentError(f"module: expected a torch.nn.Module, got {type(module).__name__}")
     trained = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
     check_parameters(trained.values())
-    tables = (torch.nn.Embedding, torch.nn.EmbeddingBag)
-    sparse: set[int] = set()
-    dense: set[int] = set()
-    for part in module.modules():
-        has_sparse = isinstance(part, tables) and part.sparse
-        (sparse if has_sparse else dense).update(map(id, part.parameters(recurse=False)))
-    sparse -= dense  # one that is shared with another kind of layer gets dense gradients from that
+    sparse = sparse_tables(module)
     specs: dict[str, SparseSpec | DenseSpec] = {}
     for name, parameter in trained.items():
         shape, dtype = form_of(parameter)
         specs[name] = (SparseSpec if id(parameter) in sparse else DenseSpec)(dtype, shape, reduction_type)
     return specs
+
+
+def sparse_tables(module: torch.nn.Module) -> set[int]:
+    """Return the `id` of each parameter that only embeddings with ``sparse=True`` have."""
+    sparse: set[int] = set()
+    dense: set[int] = set()
+    for part in module.modules():
+        has_sparse = isinstance(part, torch.nn.Embedding | torch.nn.EmbeddingBag) and part.sparse
+        (sparse if has_sparse else dense).update(map(id, part.parameters(recurse=False)))
+    return sparse - dense  # one that is shared with another kind of layer gets dense gradients from that

@@ -117,11 +117,11 @@ class MemoryFile:
 
     __slots__ = ("_descriptor", "_name", "map")
 
-    def __init__(self, descriptor: int, name: str, num_bytes: int) -> None:
+    def __init__(self, descriptor: int, name: str, num_bytes: int, private: bool = False) -> None:
         self._descriptor = descriptor
         self._name = name
         try:
-            self.map = map_shared(descriptor, num_bytes)
+            self.map = (map_private if private else map_shared)(descriptor, num_bytes)
         except BaseException:
             os.close(descriptor)
             raise
@@ -149,8 +149,8 @@ class MemoryFile:
         return cls(make_sealed(name, num_bytes, reserve=False), name, num_bytes)
 
     @classmethod
-    def attach(cls, handle: MemoryHandle, num_bytes: int) -> MemoryFile:
-        """Map what another process, or this one, has.
+    def attach(cls, handle: MemoryHandle, num_bytes: int, *, private: bool = False) -> MemoryFile:
+        """Map what another process, or this one, has; if `private`, as `map_private` does.
 
         Raises:
             UnavailableError: it is not there any more.
@@ -166,7 +166,7 @@ class MemoryFile:
             if descriptor >= 0:
                 os.close(descriptor)
             raise handle.lost(f"descriptor {handle.descriptor} of that process is another file")
-        return cls(descriptor, handle.name, num_bytes)
+        return cls(descriptor, handle.name, num_bytes, private)
 
     def handle(self) -> MemoryHandle:
         """Return where another process finds this memory, as long as this process has it."""

@@ -197,6 +197,7 @@ def _piece(merger: Any, gradient: CheckedSparse | CheckedDense, copied: bool) ->
         merger is not None
         and isinstance(gradient, CheckedSparse)
         and gradient.late_error is None
+        and gradient.row_shape is not None  # else it is left out
         and not (copied and (is_coalesced(gradient.indices) or is_coalesced(np.sort(gradient.indices))))
     ):
         block = merger.plain_block(*gradient[:2], gradient.row_shape, MAX_INT64, 1.0, True, False)

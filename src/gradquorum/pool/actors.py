@@ -1,0 +1,90 @@
+"""Workers as actors of a Ray cluster."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Hashable, Mapping
+from typing import Any
+
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.pool.crew import AbstractCrew, Events
+from gradquorum.pool.worker import Answer, Parcel, Request, Task, Worker
+from gradquorum.targets.ray.cluster import connected_ray, connection, shut_down_error
+
+_SMALL_BYTES = 100_000
+"""A larger parcel goes into Ray's object store, which sends it to each node once."""
+
+
+class _Actor:
+    def __init__(self) -> None:
+        self._worker = Worker()
+
+    def handle(self, task: Task | None, keys: list[Hashable], job: bytes | None, *contents: bytes) -> Answer:
+        """Put a request together again. Ray has replaced references by their objects."""
+        parcels = {key: Parcel(content) for key, content in zip(keys, contents, strict=True)}
+        return self._worker.handle_remotely(Request(None if job is None else Parcel(job), parcels, task))
+
+
+class ActorCrew(AbstractCrew):
+    """Makes an actor for each worker. They end with the process that has made them."""
+
+    def __init__(self, options: Mapping[str, Any], environment: Mapping[str, str] | None = None) -> None:
+        self._ray = connected_ray()
+        self._connection = connection(self._ray)
+        options = {**options, "max_restarts": 0}
+        if environment:
+            runtime = dict(options.get("runtime_env") or {})
+            options["runtime_env"] = {**runtime, "env_vars": {**environment, **runtime.get("env_vars", {})}}
+        try:
+            self._class = self._ray.remote(_Actor).options(**options)
+        except (TypeError, ValueError) as error:
+            raise InvalidArgumentError(f"worker_options: expected options of a Ray actor: {error}") from error
+        self._actors: dict[int, Any] = {}
+        self._calls: dict[Any, int] = {}
+        self._endings: dict[int, str] = {}
+
+    def _check(self) -> None:
+        """Raise unless Ray is still connected: its functions would start another cluster."""
+        if not self._ray.is_initialized():
+            raise shut_down_error()
+
+    def start(self, worker: int) -> None:
+        self._check()
+        self._actors[worker] = self._class.remote()
+
+    def stop(self, worker: int) -> str:
+        self._calls = {call: one for call, one in self._calls.items() if one != worker}
+        if worker in self._actors and connection(self._ray) == self._connection:
+            with contextlib.suppress(self._ray.exceptions.RayError):
+                self._ray.kill(self._actors.pop(worker))
+        return self._endings.pop(worker, "stopped")
+
+    def send(self, worker: int, request: Request) -> None:
+        self._check()
+        job, contents = request.job and self._shared(request.job), map(self._shared, request.parcels.values())
+        self._calls[self._actors[worker].handle.remote(request.task, list(request.parcels), job, *contents)] = worker
+
+    def _shared(self, parcel: Parcel) -> Any:
+        if parcel.reference is None and len(parcel.content) > _SMALL_BYTES:
+            parcel.reference = self._ray.put(parcel.content)
+        return parcel.content if parcel.reference is None else parcel.reference
+
+    def receive(self, timeout: float) -> Events:
+        self._check()
+        if not self._calls:
+            time.sleep(timeout)
+            return []
+        events: Events = []
+        for call in self._ray.wait(list(self._calls), timeout=timeout)[0]:
+            worker = self._calls.pop(call)
+            try:
+                events.append((worker, self._ray.get(call)))
+            except self._ray.exceptions.RayError as error:
+                self._endings[worker] = " ".join(str(error).split())[:500]
+                events.append((worker, None))
+        return events
+
+    def close(self) -> None:
+        for worker in list(self._actors):
+            self.stop(worker)

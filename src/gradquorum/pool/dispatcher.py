@@ -1,0 +1,204 @@
+"""Carries a `Schedule` out: it sends a crew the batches of a step, and gathers their results."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from typing import NamedTuple
+
+from gradquorum.core.errors import DeadlineExceededError, UnavailableError
+from gradquorum.core.system.clock import monotonic
+from gradquorum.pool.crew import AbstractCrew
+from gradquorum.pool.schedule import MAX_DEATHS, Death, PoolWorkerStats, Schedule
+from gradquorum.pool.worker import Answer, Failure, Parcel, Request, Task
+from gradquorum.targets.futures import LongWait
+
+_START_SECONDS = 60.0
+"""What a step with a timeout waits longer, for a first worker to be ready."""
+_POLL_SECONDS = 1.0
+
+_logger = logging.getLogger("gradquorum")
+
+
+class Plan(NamedTuple):
+    """One step."""
+
+    job: Parcel
+    parcels: Callable[[set[Hashable]], Mapping[Hashable, Parcel]]
+    """Returns what has changed since the job was packed, with at least the given keys."""
+    tasks: Sequence[Task]
+    describe: Callable[[int], str]
+    """Names the batch of a slot."""
+
+
+class _Holdings:
+    """What one worker has been sent."""
+
+    def __init__(self) -> None:
+        self.job: Parcel | None = None
+        self.parcels: dict[Hashable, Parcel] = {}
+        self.spoiled: set[Hashable] = set()
+        self.task: Task | None = None
+        """The one that it has not answered yet."""
+
+
+class _StepFailed(Exception):
+    """Ends a step at a moment when the books are right. Its argument is the error for the caller."""
+
+
+class Dispatcher:
+    """Runs one step at a time, in its caller's thread. Between steps nothing watches the workers."""
+
+    def __init__(self, crew: AbstractCrew, num_workers: int) -> None:
+        self.crew = crew
+        self._schedule, self._holdings = Schedule(num_workers), [_Holdings() for _ in range(num_workers)]
+        self._job: Parcel | None = None
+        self._is_settled = True
+        """False after Ctrl-C, which may have cut a message in two."""
+        for worker in range(num_workers):
+            crew.start(worker)
+
+    def stats(self) -> dict[int, PoolWorkerStats]:
+        """Return the figures of each worker."""
+        return self._schedule.stats()
+
+    def run(self, plan: Plan, timeout: float | None, meanwhile: Callable[[], None] | None) -> list[bytes]:
+        """Return the result of each task. `meanwhile` is called once the workers are busy; it must not raise.
+
+        Raises:
+            DeadlineExceededError: the timeout has passed.
+            UnavailableError: too many workers have died.
+            BaseException: what a task has raised.
+        """
+        self._settle()
+        if plan.job is not self._job:
+            self._job = plan.job
+            self._schedule.prepare_again()
+        try:
+            results = self._run(plan, math.inf if timeout is None else timeout, meanwhile)
+        except _StepFailed as failed:
+            error = failed.args[0]
+        else:
+            self._is_settled = True
+            return results
+        self._schedule.begin(0, monotonic())
+        self._is_settled = True
+        raise error
+
+    def wait_for_tasks(self, from_step: int) -> None:
+        """Wait until no worker can still offer a gradient with that `local_step` or a later one."""
+        self._settle()
+        while any(one.task is not None and one.task.local_step >= from_step for one in self._holdings):
+            self._listen(_POLL_SECONDS, None, {})
+        self._is_settled = True
+
+    def _settle(self) -> None:
+        """Replace all workers if the last call was interrupted. The caller sets `_is_settled` when it is done."""
+        was_settled, self._is_settled = self._is_settled, False
+        if not was_settled:
+            for worker in range(len(self._holdings)):
+                self._replace(worker)
+            self._schedule.start_over()
+
+    def _run(self, plan: Plan, timeout: float, meanwhile: Callable[[], None] | None) -> list[bytes]:
+        schedule, results, wait = self._schedule, dict[int, bytes](), LongWait()
+        self._listen(0, None, {})  # late answers, and deaths since the last step
+        schedule.begin(len(plan.tasks), now := monotonic())
+        deadline, began = now + timeout + _START_SECONDS, math.inf
+        while not schedule.is_complete:
+            if now >= deadline:
+                self._time_out(plan, timeout)
+            if wait.is_due():
+                _logger.warning("the pool has waited %.0f s for %s", wait.seconds, self._awaited(plan))
+            for worker, slot in schedule.hand_out(now):
+                self._send(worker, slot, plan)
+            if began > now and schedule.is_under_way:
+                began, deadline = now, now + timeout
+            if meanwhile is not None and began <= now and not self.crew.is_sending:
+                meanwhile()
+                meanwhile, deadline = None, deadline + monotonic() - now
+            self._listen(min(schedule.wake_at(), deadline, now + _POLL_SECONDS) - monotonic(), plan, results)
+            now = monotonic()
+        return [results[slot] for slot in range(len(plan.tasks))]
+
+    def _send(self, worker: int, slot: int | None, plan: Plan) -> None:
+        has = self._holdings[worker]
+        job = None if has.job is plan.job else plan.job
+        if job is not None:
+            has.job, has.parcels, has.spoiled = job, {}, set()
+        parcels = {}
+        if slot is not None:
+            wanted = plan.parcels(has.spoiled)
+            parcels = {key: one for key, one in wanted.items() if has.parcels.get(key) is not one or key in has.spoiled}
+            has.parcels |= parcels
+            has.spoiled, has.task = set(), plan.tasks[slot]._replace(is_suspect=self._schedule.is_suspect(slot))
+        self.crew.send(worker, Request(job, parcels, has.task))
+
+    def _listen(self, seconds: float, plan: Plan | None, results: dict[int, bytes]) -> None:
+        """Take in what happens within so many seconds. Without a plan, failures are of no step."""
+        errors, events = [], self.crew.receive(max(seconds, 0.0))
+        for worker, answer in events:
+            error = self._bury(worker, plan) if answer is None else self._take_in(worker, answer, plan, results)
+            errors += [] if error is None else [error]
+        if errors:
+            raise _StepFailed(errors[0])
+        for worker in () if events else self._schedule.hung(monotonic()):  # its answer may be the next event
+            _logger.warning("worker %d of the pool hangs, and is replaced", worker)
+            self._replace(worker)
+            self._schedule.replaced(worker, has_died=False)
+
+    def _take_in(
+        self, worker: int, answer: Answer, plan: Plan | None, results: dict[int, bytes]
+    ) -> BaseException | None:
+        has, is_awaited, failure = self._holdings[worker], self._schedule.is_awaited(worker), answer.failure
+        task, has.task = has.task, None
+        has.spoiled.update(answer.spoiled)
+        slot = self._schedule.answered(worker, monotonic(), has_failed=failure is not None)
+        if slot is not None and answer.result is not None:
+            results[slot] = answer.result
+        if failure is None:
+            return None
+        has.job = None
+        if plan is None or not is_awaited:
+            return None
+        error = failure.rebuild() if isinstance(failure, Failure) else failure
+        error.add_note(f"raised by worker {worker} of the pool" + (f", for {plan.describe(task.slot)}" if task else ""))
+        return error
+
+    def _bury(self, worker: int, plan: Plan | None) -> UnavailableError | None:
+        ending = self._replace(worker)
+        _logger.warning("worker %d of the pool has died (%s), and is replaced", worker, ending)
+        match self._schedule.replaced(worker, has_died=True):
+            case Death(slot) if plan is not None:
+                what = "before they could begin" if slot is None else f"of {plan.describe(slot)}"
+                return UnavailableError(
+                    f"{MAX_DEATHS} workers of the pool have died {what}; the last by: {ending}. If they ran out of "
+                    "memory, take fewer workers or smaller batches; to debug it, take 0 workers"
+                )
+        return None
+
+    def _replace(self, worker: int) -> str:
+        ending = self.crew.stop(worker)
+        self._holdings[worker] = _Holdings()
+        self.crew.start(worker)
+        return ending
+
+    def _awaited(self, plan: Plan) -> str:
+        if not self._schedule.is_under_way:
+            return "a worker to be ready; on Ray, see whether the cluster has the resources of worker_options"
+        first, *others = self._schedule.open_slots
+        return plan.describe(first) + (f" and {len(others)} more" if others else "")
+
+    def _time_out(self, plan: Plan, timeout: float) -> None:
+        need = len(plan.tasks)
+        error = DeadlineExceededError(
+            f"a step of the pool is not complete after {timeout} s: it waits for {self._awaited(plan)}",
+            have=need - len(self._schedule.open_slots),
+            need=need,
+        )
+        for worker, has in enumerate(self._holdings):
+            if has.task is not None:
+                self._replace(worker)
+                self._schedule.replaced(worker, has_died=False)
+        raise _StepFailed(error)

@@ -1,0 +1,251 @@
+"""`WorkerPool` for any framework: workers compute gradients, and the loop's body takes them from a group."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, NamedTuple
+
+from gradquorum.api.groups import AccumulatorGroup
+from gradquorum.api.internal import apply_quietly, spec_of, target_of
+from gradquorum.core.errors import GradQuorumError, InvalidArgumentError
+from gradquorum.core.values.receipts import ApplyStatus
+from gradquorum.pool.loop import AbstractPool, AbstractWork, Chief, Steps
+from gradquorum.pool.pickling import Packer, reduce_generator, unpack
+from gradquorum.pool.worker import AbstractJob, Answer, Parcel, Task, seeded
+from gradquorum.targets.process.protocol.address import know_key, known_key
+
+_logger = logging.getLogger("gradquorum")
+
+
+class PoolStep(NamedTuple):
+    """The record of one step of a `WorkerPool`.
+
+    Attributes:
+        number: the pool's `step` when it began.
+        outputs: for each batch, in order, what `gradient_of` returned beside the gradient; None if nothing.
+        num_batches: the gradients in the round: one for each batch, unless the group has skipped some as not finite.
+    """
+
+    number: int
+    outputs: list[Any]
+    num_batches: int
+
+
+class WorkerPool(AbstractPool):
+    """Computes the gradients of your batches on several workers, while the loop and the update stay in your process.
+
+    Every batch counts exactly once, however late the workers are and however often they die: a batch that is slow goes
+    to an idle worker too, and a dead worker is replaced. So the result has the same bits for any number of workers.
+    For PyTorch models there is `gradquorum.torch.WorkerPool`.
+
+    Args:
+        group: where the gradients go, made with ``order="worker"`` and ``max_per_worker=1``. If it is on a server, the
+            workers are processes; if it is on Ray, actors.
+        num_workers: 0 or more. With 0 all runs in this process, for a debugger, and the group may be a local one.
+        batches_per_step: how many batches make a step; by default one for each worker. It changes the training.
+        seed: 0 or more. With the step and the batch's place in it, it seeds the global generators for each batch.
+        threads_per_worker: for the worker's OpenMP and BLAS; on Ray also its ``num_cpus``.
+        worker_options: options of the actors on Ray, such as ``resources``.
+
+    Raises:
+        InvalidArgumentError: an argument is invalid.
+
+    Threads:
+        One thread at a time.
+
+    Example:
+        >>> import gradquorum as gq
+        >>> members = {"emb": gq.SparseSpec("float32", (5, 1), "MEAN_BY_COUNT")}
+        >>> with gq.Server() as server:
+        ...     group = server.group(members, order="worker", max_per_worker=1)
+        ...     params = gq.Parameters(group, gq.optim.SGD(1.0))
+        ...     def gradient_of(ids):
+        ...         return {"emb": (ids, params.lookup({"emb": ids})["emb"] - 1)}
+        ...     with gq.WorkerPool(group, 2, batches_per_step=2) as pool:
+        ...         for step in pool.apply(gradient_of, [[0], [0, 1], [4]]):
+        ...             _ = params.update(step.num_batches)
+        >>> params.export("emb").ravel()
+        array([1. , 0.5, 0. , 0. , 1. ], dtype=float32)
+    """
+
+    def __init__(
+        self,
+        group: AccumulatorGroup,
+        num_workers: int,
+        *,
+        batches_per_step: int | None = None,
+        seed: int = 0,
+        threads_per_worker: int = 1,
+        worker_options: Mapping[str, Any] | None = None,
+    ) -> None:
+        self._chief = Chief(num_workers, batches_per_step, seed, threads_per_worker)
+        _check_group(group, self._chief.is_inline)
+        self._round = _Round(group, self._chief)
+        self._chief.start((), target_of(group).keeps_tables, worker_options)
+
+    def apply(
+        self,
+        gradient_of: Callable[[Any], Any],
+        batches: Iterable[Any],
+        *,
+        weight: Callable[[Any], Any] | None = None,
+        prefetch: bool = False,
+        timeout: float | None = None,
+    ) -> Steps[PoolStep]:
+        """Return the steps over some batches. At each, the group's round holds the gradients of that step's batches.
+
+        The loop's body must use the round up: by ``params.update(step.num_batches)``, the group's `take`, or `discard`.
+        After a `Parameters.load`, `step` goes on from the checkpoint's.
+
+        Args:
+            gradient_of: returns a batch's gradient, as `AccumulatorGroup.apply` takes it, or ``(gradient, anything)``.
+                Workers get a copy of it and of what it captures, as of this call, so read the parameters from
+                `Parameters` or a `shared_table`. It may run twice for a batch.
+            batches: any iterable of things that pickle. If it has a `len`, so has the result.
+            weight: returns the weight of a batch, for members with ``"MEAN_BY_WEIGHT"``. It runs in this process.
+            prefetch: draw the next step's batches while the workers compute. A ``break`` then drops them.
+            timeout: seconds for each step; None for no limit.
+
+        Raises:
+            InvalidArgumentError: an argument is invalid or does not pickle, another loop is open, or the body has left
+                the round as it was.
+            DeadlineExceededError: a step has timed out.
+            UnavailableError: a batch has killed three workers.
+            Exception: what `gradient_of` has raised, with the worker's traceback as its cause. After any of these the
+                step's gradients are dropped, the group's step is one further, and the pool can be used again.
+        """
+        if not callable(gradient_of):
+            raise InvalidArgumentError(f"gradient_of: expected a function of the batch, got {gradient_of!r}")
+        work = functools.partial(_Work, self._round, gradient_of, self._chief.is_inline)
+        return self._chief.loop(work, batches, weight, prefetch, timeout)
+
+    def close(self) -> None:
+        """End the workers. The group stays open. Twice does nothing."""
+        self._chief.close()
+
+
+def _check_group(group: Any, is_inline: bool) -> None:
+    if not isinstance(group, AccumulatorGroup):
+        raise InvalidArgumentError(f"group: expected an AccumulatorGroup, got {type(group).__name__}")
+    options = spec_of(group).options
+    got = {name: getattr(options, name) for name in ("order", "max_per_worker", "staleness", "expected_workers")}
+    if list(got.values()) != ["worker", 1, "strict", None]:
+        raise InvalidArgumentError(
+            "group: expected one made with order='worker' and max_per_worker=1, and without staleness and "
+            f"expected_workers, so that each batch counts once and in its place; got {got}"
+        )
+    if target_of(group).address is None and not is_inline:
+        raise InvalidArgumentError(
+            "group: expected one that other processes reach, got a local one; make it with target=, a gradquorum.Server"
+        )
+
+
+def drop_round(group: AccumulatorGroup) -> int:
+    """Drop the open round, and return the group's new step. That comes first, or a late gradient could still get in."""
+    step = group.global_step + 1
+    group.set_global_step(step)
+    group.discard()
+    return step
+
+
+class _Round:
+    """Keeps the gradients of one step from those of all others, whatever the loop's body does to the group."""
+
+    def __init__(self, group: AccumulatorGroup, chief: Chief) -> None:
+        self.group, self._chief = group, chief
+        self._last = group.global_step - 1
+        """The `local_step` of the last step."""
+        self._highest = self._last
+        chief.step = max(self._last + 1, 0)
+
+    def begin(self) -> int:
+        step = self.group.global_step
+        if step not in (self._last, self._last + 1):  # else the round was discarded, or taken
+            self._chief.step = max(step, 0)
+        if step <= self._highest:
+            self._chief.dispatcher.wait_for_tasks(step)
+            self.group.discard()
+        self._last = self._highest = step
+        return step
+
+    def abort(self) -> None:
+        with contextlib.suppress(GradQuorumError):  # the first error says more
+            self._last = drop_round(self.group) - 1
+
+    def check_used_up(self) -> None:
+        if not self.group.closed and self.group.global_step == self._last and self.group.num_accumulated():
+            raise InvalidArgumentError(
+                "expected the loop's body to use its round up, and the gradients are still there; call "
+                "params.update(step.num_batches), group.take(step.num_batches) or group.discard() in it"
+            )
+
+
+class _Work(AbstractWork[PoolStep]):
+    def __init__(self, round_: _Round, gradient_of: Callable[[Any], Any], is_inline: bool) -> None:
+        self._round, self._is_inline = round_, is_inline
+        job = _Job(round_.group, gradient_of, is_inline)
+        if is_inline:  # nothing needs to pickle, so that local parameters work
+            self.job = Parcel(job)
+            return
+        packer, address = Packer(), target_of(round_.group).address
+        if isinstance(address, str) and (key := known_key(address)):
+            packer.add(_Key(address, key), "key")
+        self.job = Parcel(packer.add(job, "gradient_of", reduce_generator).finish())
+
+    def pack(self, batch: Any, what: str) -> bytes:
+        return Packer(stays_here=self._is_inline).add(batch, what).finish()
+
+    def unpack(self, batch: bytes) -> Any:
+        return unpack(batch)[0]
+
+    def begin(self) -> int:
+        return self._round.begin()
+
+    def finish(self, number: int, results: list[bytes], weights: list[float]) -> PoolStep | None:
+        counts, outputs = zip(*(unpack(result)[0] for result in results), strict=True)
+        if not any(counts):
+            _logger.warning("the pool skips step %d: none of its gradients is finite", number)
+            return None
+        return PoolStep(number, list(outputs), sum(counts))
+
+    def abort(self) -> None:
+        self._round.abort()
+
+    def after_body(self) -> None:
+        self._round.check_used_up()
+
+
+class _Key(NamedTuple):
+    """Makes a server's key known where it is unpickled. Handles leave it out of their pickles."""
+
+    address: str
+    key: bytes
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return know_key, tuple(self)
+
+
+class _Job(AbstractJob):
+    def __init__(self, group: AccumulatorGroup, gradient_of: Callable[[Any], Any], is_inline: bool) -> None:
+        self._group, self._gradient_of, self._is_inline = group, gradient_of, is_inline
+
+    def run(self, task: Task) -> Answer:
+        [batch] = unpack(task.batch)
+        with seeded(task, restores=self._is_inline):
+            returned = self._gradient_of(batch)
+        gradient, output = returned if isinstance(returned, tuple) and len(returned) == 2 else (returned, None)
+        if not isinstance(gradient, Mapping):
+            raise InvalidArgumentError(
+                f"gradient_of: expected it to return a mapping, or (mapping, anything); got {type(gradient).__name__}"
+            )
+        status = offer(self._group, gradient, task, task.weight)
+        result = status is not ApplyStatus.SKIPPED, output
+        return Answer(Packer(stays_here=self._is_inline).add(result, "the output of gradient_of").finish())
+
+
+def offer(group: AccumulatorGroup, gradient: Mapping[str, Any], task: Task, weight: float = 1.0) -> ApplyStatus:
+    """Offer a task's gradient. It is refused if its slot is in the round already, and stale if its step is over."""
+    return apply_quietly(group, gradient, task.local_step, task.slot, weight).status

@@ -1,0 +1,287 @@
+"""The loop over a pool's steps, and all else that the public pools have in common."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import os
+import reprlib
+import weakref
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Generic, NamedTuple, Self, TypeVar
+
+from gradquorum.core.errors import ClosedError, InvalidArgumentError
+from gradquorum.core.inputs.arguments import check_count, check_flag, check_timeout
+from gradquorum.core.inputs.arrays import as_real
+from gradquorum.pool.actors import ActorCrew
+from gradquorum.pool.crew import AbstractCrew, InlineCrew, worker_environment
+from gradquorum.pool.dispatcher import Dispatcher, Plan
+from gradquorum.pool.processes import ProcessCrew
+from gradquorum.pool.schedule import PoolWorkerStats
+from gradquorum.pool.worker import Parcel, Task
+
+S = TypeVar("S")
+
+
+class AbstractWork(ABC, Generic[S]):
+    """The chief's side of one loop, whose steps are recorded as `S`."""
+
+    job: Parcel
+    """What the workers need for the step that has begun."""
+
+    @abstractmethod
+    def pack(self, batch: Any, what: str) -> bytes:
+        """Return a batch as bytes."""
+
+    @abstractmethod
+    def unpack(self, batch: bytes) -> Any:
+        """Return a batch again, to name it in an error."""
+
+    def weigh(self, weights: list[float]) -> list[float]:
+        """Return the weights of a step's tasks, given those of its batches."""
+        return weights
+
+    @abstractmethod
+    def begin(self) -> int:
+        """Get ready for a step, and return its `local_step`."""
+
+    def parcels(self, wanted: set[Hashable]) -> Mapping[Hashable, Parcel]:
+        """Return what has changed since the job was packed, with at least the wanted keys."""
+        return {}
+
+    @abstractmethod
+    def finish(self, number: int, results: list[bytes], weights: list[float]) -> S | None:
+        """Return the record of a step that has all its results; None if the loop's body is not to see it."""
+
+    @abstractmethod
+    def abort(self) -> None:
+        """Make sure that no gradient of the step that has begun will ever count."""
+
+    def after_body(self) -> None:
+        """Check what the loop's body has done."""
+
+
+class Steps(Iterator[S]):
+    """The steps of one loop of a pool. They are computed as they are asked for."""
+
+    def __init__(self, steps: Generator[S, None, None]) -> None:
+        self._steps = steps
+        self._is_open, self._is_cut_off = True, False
+
+    def __next__(self) -> S:
+        if self._is_cut_off:
+            raise ClosedError("these steps have been closed, or another loop of their pool has begun since")
+        self._is_open = False  # unless there is a step
+        step = next(self._steps)
+        self._is_open = True
+        return step
+
+    def __iter__(self) -> Iterator[S]:
+        """Return an iterator that notices a `break`, also if a progress bar still holds this object."""
+        try:
+            yield from iter(self.__next__, None)
+        finally:
+            self._is_open = False
+
+    def close(self) -> None:
+        """Give the remaining steps up. Leaving a ``for`` loop over them does so, too, once another loop begins."""
+        self._is_open, self._is_cut_off = False, True
+        self._steps.close()
+
+
+class _SizedSteps(Steps[S]):
+    length: int
+
+    def __len__(self) -> int:
+        return self.length
+
+
+class _Batch(NamedTuple):
+    number: int
+    content: bytes
+    weight: float
+
+
+class _Supply:
+    """Draws the batches of one step after another, and packs each at once: an iterable may reuse its memory."""
+
+    def __init__(self, work: AbstractWork[Any], batches: Iterable[Any], size: int, weight: Any) -> None:
+        self._work, self._size, self._weight = work, size, weight
+        self._batches = enumerate(batches)
+        self._ahead: list[_Batch] | Exception | None = None
+
+    def prefetch(self) -> None:
+        """Draw the next step now. An error waits for its turn."""
+        try:
+            self._ahead = self.draw()
+        except Exception as error:
+            self._ahead = error
+
+    def draw(self) -> list[_Batch]:
+        """Return the batches of the next step; none after the last."""
+        ahead, self._ahead = self._ahead, None
+        if isinstance(ahead, Exception):
+            raise ahead
+        if ahead is None:
+            ahead = [self._pack(*one) for one in itertools.islice(self._batches, self._size)]
+            if len(ahead) < self._size:  # some iterables begin again when they are asked after their end
+                self._batches = enumerate(())
+        return ahead
+
+    def _pack(self, number: int, batch: Any) -> _Batch:
+        weight = 1.0 if self._weight is None else as_real(f"weight of batch {number}", self._weight(batch))
+        if not 0 <= weight < math.inf:
+            raise InvalidArgumentError(f"weight of batch {number}: expected a finite number of 0 or more, got {weight}")
+        return _Batch(number, self._work.pack(batch, f"batch {number}"), weight)
+
+
+class Chief:
+    """Owns the workers of a pool, and runs one loop at a time on them.
+
+    Attributes:
+        step: the number of the next step.
+        is_inline: whether there are no workers but this process.
+    """
+
+    def __init__(self, num_workers: Any, batches_per_step: Any, seed: Any, threads_per_worker: Any) -> None:
+        """Check the arguments that all pools have."""
+        self._num_workers = check_count("num_workers", num_workers, 0)
+        given = max(self._num_workers, 1) if batches_per_step is None else batches_per_step
+        self._batches_per_step = check_count("batches_per_step", given, or_none=True)
+        self._seed = check_count("seed", seed, 0)
+        self.num_threads = check_count("threads_per_worker", threads_per_worker)
+        self.step, self.is_inline = 0, not self._num_workers
+        self._process, self._is_closed = os.getpid(), False
+        self._steps: Callable[[], Steps[Any] | None] = lambda: None
+
+    def start(self, modules: Sequence[str], is_on_ray: bool, worker_options: Any) -> None:
+        """Start the workers. Processes import these modules before they are forked."""
+        if worker_options is not None and not (is_on_ray and isinstance(worker_options, Mapping)):
+            raise InvalidArgumentError(
+                f"worker_options: expected a dict of actors' options, with a target on Ray; got {worker_options!r}"
+            )
+        crew: AbstractCrew
+        if self.is_inline:
+            crew = InlineCrew()
+        elif is_on_ray:
+            crew = ActorCrew(
+                {"num_cpus": self.num_threads, **(worker_options or {})}, worker_environment(self.num_threads)
+            )
+        else:
+            crew = ProcessCrew(modules, worker_environment(self.num_threads))
+        self._end = weakref.finalize(self, _close_crew, crew, self._process)
+        self.dispatcher = Dispatcher(crew, max(self._num_workers, 1))
+
+    def check_open(self) -> None:
+        """Raise unless the pool can be used."""
+        if self._is_closed:
+            raise ClosedError("this pool has been closed")
+        if os.getpid() != self._process:
+            raise ClosedError("this pool belongs to the process that made it, and this is a forked child of that one")
+
+    def loop(
+        self, make_work: Callable[[], AbstractWork[S]], batches: Any, weight: Any, prefetch: Any, timeout: Any
+    ) -> Steps[S]:
+        """Check the arguments of a loop, make its work, and return its steps."""
+        self.check_open()
+        prefetch, timeout = check_flag("prefetch", prefetch), check_timeout(timeout)
+        if weight is not None and not callable(weight):
+            raise InvalidArgumentError(f"weight: expected a function of the batch, or None; got {weight!r}")
+        if not (isinstance(batches, Iterable) or hasattr(batches, "__getitem__")):
+            raise InvalidArgumentError(f"batches: expected an iterable, got {type(batches).__name__}")
+        if (last := self._steps()) is not None:
+            if last._is_open:
+                raise InvalidArgumentError(
+                    "expected one loop of a pool at a time, and the last is still open; finish it, or call its close()"
+                )
+            last.close()
+        generator = self._run(make_work(), batches, weight, prefetch, timeout)
+        steps: Steps[S]
+        try:
+            length = -(-len(batches) // self._batches_per_step)
+        except (TypeError, NotImplementedError):
+            steps = Steps(generator)
+        else:
+            steps = _SizedSteps(generator)
+            steps.length = length
+        self._steps = weakref.ref(steps)
+        return steps
+
+    def _run(
+        self, work: AbstractWork[S], batches: Any, weight: Any, prefetch: bool, timeout: float | None
+    ) -> Generator[S, None, None]:
+        supply = _Supply(work, batches, self._batches_per_step, weight)
+        while drawn := supply.draw():
+            self.check_open()
+            record = self._step(work, drawn, timeout, supply.prefetch if prefetch else None)
+            self.step += 1
+            if record is not None:
+                yield record
+                work.after_body()
+
+    def _step(
+        self, work: AbstractWork[S], drawn: list[_Batch], timeout: float | None, meanwhile: Callable[[], None] | None
+    ) -> S | None:
+        local_step, weights = work.begin(), work.weigh([batch.weight for batch in drawn])
+        number = self.step  # `begin` may have set it
+
+        def describe(slot: int) -> str:
+            shown = " ".join(reprlib.repr(work.unpack(drawn[slot].content)).split())
+            return f"batch {drawn[slot].number} (step {number}, slot {slot}): {shown}"
+
+        tasks = [
+            Task((self._seed, number, slot), local_step, weights[slot], batch.content)
+            for slot, batch in enumerate(drawn)
+        ]
+        try:
+            results = self.dispatcher.run(Plan(work.job, work.parcels, tasks, describe), timeout, meanwhile)
+            return work.finish(number, results, weights)
+        except BaseException:
+            work.abort()
+            raise
+
+    def close(self) -> bool:
+        """Stop the workers, and return whether there was anything to close."""
+        if self._is_closed or os.getpid() != self._process:
+            return False
+        self._is_closed = True
+        self._end()
+        return True
+
+
+def _close_crew(crew: AbstractCrew, process: int) -> None:
+    if os.getpid() == process:
+        crew.close()
+
+
+class AbstractPool(ABC):
+    """Base of the pools: what they do apart from their loop."""
+
+    _chief: Chief
+
+    @property
+    def step(self) -> int:
+        """The number of the next step, which also seeds it. Set it when a training resumes."""
+        return self._chief.step
+
+    @step.setter
+    def step(self, step: int) -> None:
+        self._chief.step = check_count("step", step, 0)
+
+    def stats(self) -> dict[int, PoolWorkerStats]:
+        """Return by worker its batches, their median time, and its repeats and restarts. It works after `close`."""
+        return self._chief.dispatcher.stats()
+
+    @abstractmethod
+    def close(self) -> None:
+        """End the workers, and free all that the pool holds. Twice does nothing."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def __reduce__(self) -> Any:
+        raise TypeError("a pool stays in its process; let the function that it runs capture only what it needs")

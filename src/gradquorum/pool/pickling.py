@@ -1,0 +1,160 @@
+"""Objects as bytes, between a pool's chief and the workers that it has started. Nothing else in the package unpickles.
+
+cloudpickle sends what cannot be imported, such as a notebook's functions and classes, by value.
+"""
+
+from __future__ import annotations
+
+import io
+import pickle
+import random
+import sys
+import warnings
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import cloudpickle
+import numpy as np
+
+from gradquorum.core.errors import GradQuorumError, InvalidArgumentError, level_of_caller
+
+Reducer = Callable[[Any], Any]
+"""Returns what `__reduce__` would for an object, or `NotImplemented`."""
+
+_own_classes = weakref.WeakValueDictionary[int, type]()
+"""The classes that this process has sent by value, by their `id`."""
+_senders_ids = weakref.WeakKeyDictionary[type, int]()
+"""Those that it has received. They go back by that `id`: a copy would overwrite the methods of the original."""
+
+
+class Known:
+    """Objects that both sides have, in the same order. They travel as their place in it."""
+
+    def __init__(self, things: Sequence[Any] = ()) -> None:
+        self.things = things
+        self.places = {id(thing): place for place, thing in enumerate(things)}
+
+
+NOTHING_KNOWN = Known()
+
+
+class Packer(cloudpickle.Pickler):  # type: ignore[misc]
+    """Pickles several objects into one message, in which they may share parts."""
+
+    def __init__(self, known: Known = NOTHING_KNOWN, *, stays_here: bool = False) -> None:
+        """`stays_here` says that this very process will unpack it."""
+        self._file = io.BytesIO()
+        super().__init__(self._file, protocol=5)
+        self._known, self._stays_here = known, stays_here
+        self._classes: dict[int, type] = {}
+        self._reduce: Reducer | None = None
+
+    def add(self, thing: Any, what: str, reduce: Reducer | None = None) -> Packer:
+        """Add an object. `reduce` is asked first for each of its parts.
+
+        Raises:
+            InvalidArgumentError: it cannot be pickled.
+        """
+        self._reduce = reduce
+        try:
+            self.dump(thing)
+        except (GradQuorumError, MemoryError, Warning):
+            raise
+        except Exception as error:
+            raise InvalidArgumentError(
+                f"{what}: expected something that can be pickled for another process, got {type(error).__name__}: "
+                f"{error}. Leave that part out, or make it in the worker, from a file name for example"
+            ) from error
+        return self
+
+    def finish(self) -> bytes:
+        """Return the message."""
+        classes, self._classes = self._classes, {}
+        self.dump(classes)
+        self.clear_memo()
+        return self._file.getvalue()
+
+    def reducer_override(self, thing: Any) -> Any:
+        """Return how to rebuild an object that is not one of Python's basic ones."""
+        if id(thing) in self._known.places:
+            return _known, (self._known.places[id(thing)],)
+        if isinstance(thing, type):
+            if thing in _senders_ids:
+                return _own_class, (_senders_ids[thing],)
+            if not _is_importable(thing):
+                _own_classes[id(thing)] = thing
+                if self._stays_here:
+                    return _own_class, (id(thing),)
+                self._classes[id(thing)] = thing
+        elif self._reduce is not None and (reduced := self._reduce(thing)) is not NotImplemented:
+            return reduced
+        return super().reducer_override(thing)
+
+
+def _is_importable(kind: type) -> bool:
+    if kind.__module__ in ("builtins", "__main__"):
+        return kind.__module__ == "builtins"
+    found: Any = sys.modules.get(kind.__module__)
+    for name in kind.__qualname__.split("."):
+        found = getattr(found, name, None)
+    return found is kind
+
+
+def _known(place: int) -> Any:
+    raise AssertionError("`_Unpacker` has its own")
+
+
+def _own_class(number: int) -> type:
+    return _own_classes[number]
+
+
+class _Unpacker(pickle.Unpickler):
+    known: Known
+
+    def find_class(self, module: str, name: str) -> Any:
+        found = super().find_class(module, name)
+        return self.known.things.__getitem__ if found is _known else found
+
+
+def unpack(message: bytes, known: Known = NOTHING_KNOWN) -> list[Any]:
+    """Return the objects of a `Packer`."""
+    file, things = io.BytesIO(message), []
+    unpacker = _Unpacker(file)
+    unpacker.known = known
+    while file.tell() < len(message):
+        things.append(unpacker.load())
+    _senders_ids.update({kind: number for number, kind in things.pop().items() if _own_classes.get(number) is not kind})
+    return things
+
+
+def encode(message: Any) -> bytes:
+    """Return one of the pool's own messages as bytes."""
+    return pickle.dumps(message, protocol=5)
+
+
+def decode(content: Any) -> Any:
+    """Return what `encode` was given."""
+    return pickle.loads(content)
+
+
+def reduce_generator(thing: Any) -> Any:
+    """Send the global random generators by name, so that they are the seeded ones; warn of any other."""
+    torch = sys.modules.get("torch")
+    if not isinstance(
+        thing, (random.Random, np.random.RandomState, np.random.Generator, *([torch.Generator] if torch else ()))
+    ):
+        return NotImplemented
+    for module, name in ("random", "_inst"), ("numpy.random.mtrand", "_rand"), ("torch", "default_generator"):
+        if thing is getattr(sys.modules.get(module), name, None):
+            return _global, (module, name)
+    warnings.warn(
+        f"a {type(thing).__name__} travels to the workers as a copy, so each of them repeats the same draws. Use the "
+        "global generators of PyTorch, NumPy or random, which the pool seeds, or put a seed in each batch",
+        stacklevel=level_of_caller(),
+    )
+    return NotImplemented
+
+
+def _global(module: str, name: str) -> Any:
+    return getattr(__import__(module, fromlist=[name]), name)

@@ -1,0 +1,191 @@
+"""Workers as processes of this machine. No worker can hold the chief up: its sockets never block."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import selectors
+import signal
+import socket
+import subprocess
+import sys
+import weakref
+from collections.abc import Mapping, Sequence
+
+from gradquorum.core.errors import GradQuorumError
+from gradquorum.pool.crew import AbstractCrew, Events
+from gradquorum.pool.pickling import decode, encode
+from gradquorum.pool.template import LENGTH, ORDER
+from gradquorum.pool.worker import Request
+
+_BUFFER_BYTES = 1 << 22
+_TEMPLATE_SECONDS = 120.0
+"""After so long without an answer the template is replaced. It may be importing a framework from a slow disk."""
+
+_private_files = weakref.WeakSet[socket.socket]()
+"""The chief's ends. Its forked children, such as a data loader's, close them: workers must not outlive the chief."""
+
+
+def _close_private_files() -> None:
+    for file in list(_private_files):
+        file.close()
+
+
+os.register_at_fork(after_in_child=_close_private_files)
+
+
+def _socket_pair(kind: int = socket.SOCK_STREAM) -> tuple[socket.socket, socket.socket]:
+    """Return the chief's end and the other."""
+    ours, theirs = socket.socketpair(type=kind)
+    _private_files.update((ours, theirs))
+    return ours, theirs
+
+
+class _Template:
+    """The chief's side of `template.py`."""
+
+    def __init__(self, modules: Sequence[str], environment: Mapping[str, str]) -> None:
+        (self._control, control), (self._lifeline, lifeline) = _socket_pair(socket.SOCK_SEQPACKET), _socket_pair()
+        self._control.settimeout(_TEMPLATE_SECONDS)
+        with control, lifeline:
+            arguments = control.fileno(), lifeline.fileno(), list(modules)
+            code = (
+                f"import sys; sys.path[:] = {_path()!r}; from gradquorum.pool.template import main; main{arguments!r}"
+            )
+            self._process = subprocess.Popen(
+                [sys.executable, *(["-" + "O" * sys.flags.optimize] if sys.flags.optimize else []), "-c", code],
+                stdin=subprocess.DEVNULL,
+                env={**os.environ, **environment},
+                pass_fds=arguments[:2],
+                process_group=0,  # so that Ctrl-C in a terminal reaches only the chief
+            )
+
+    def start(self, serial: int, connection: socket.socket) -> None:
+        """Have a worker forked. Raises `OSError` if the template is gone."""
+        socket.send_fds(self._control, [ORDER.pack(serial, 1)], [connection.fileno()], socket.MSG_NOSIGNAL)
+
+    def stop(self, serial: int) -> int:
+        """Have a worker killed, and return its exit code. Raises `OSError` if the template is gone."""
+        self._control.send(ORDER.pack(serial, 0), socket.MSG_NOSIGNAL)
+        while reply := self._control.recv(ORDER.size):
+            stopped, code = ORDER.unpack(reply)
+            if stopped == serial:  # else Ctrl-C has cut an earlier call off
+                return int(code)
+        raise ConnectionResetError
+
+    def close(self) -> None:
+        """End it, its workers, and whatever they have started."""
+        self._process.terminate()
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._process.wait(5)
+        self._control.close()
+        self._lifeline.close()
+        self._process.kill()
+        self._process.wait()
+
+
+def _path() -> list[str]:
+    return [entry for entry in sys.path if type(entry) is str]
+
+
+class _Connection:
+    """The socket to one worker, with what is left of a message each way."""
+
+    def __init__(self, worker: int, serial: int, end: socket.socket) -> None:
+        self.worker, self.serial, self.socket = worker, serial, end
+        self.outgoing, self.incoming = memoryview(b""), bytearray()
+
+
+class ProcessCrew(AbstractCrew):
+    """Forks its workers from a template process that has imported some modules."""
+
+    def __init__(self, modules: Sequence[str] = (), environment: Mapping[str, str] | None = None) -> None:
+        if sys.platform != "linux":
+            raise GradQuorumError(f"several processes need Linux, and this is {sys.platform}")
+        self._arguments = modules, environment or {}
+        self._template = _Template(*self._arguments)
+        self._serials, self._connections = itertools.count(), dict[int, _Connection]()
+        self._selector, self._scratch = selectors.DefaultSelector(), memoryview(bytearray(1 << 18))
+        self._sending: set[int] = set()
+
+    def start(self, worker: int) -> None:
+        ours, theirs = _socket_pair()
+        for end in ours, theirs:
+            end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _BUFFER_BYTES)
+        theirs.setblocking(True)  # whatever `socket.setdefaulttimeout` says
+        ours.setblocking(False)
+        connection = self._connections[worker] = _Connection(worker, next(self._serials), ours)
+        self._selector.register(ours, selectors.EVENT_READ, connection)
+        with theirs, contextlib.suppress(OSError):  # then the worker is found dead, and `stop` replaces the template
+            self._template.start(connection.serial, theirs)
+
+    def stop(self, worker: int) -> str:
+        connection = self._connections.pop(worker, None)
+        if connection is None:
+            return "never started"
+        self._sending.discard(worker)
+        with contextlib.suppress(KeyError):
+            self._selector.unregister(connection.socket)
+        try:
+            code = self._template.stop(connection.serial)
+        except OSError:
+            self._template.close()
+            self._template = _Template(*self._arguments)
+            return "the process that starts the workers has died"
+        finally:
+            connection.socket.close()
+        return f"exit code {code}" if code >= 0 else f"signal {-code}, {signal.strsignal(-code)}"
+
+    def send(self, worker: int, request: Request) -> None:
+        place = None
+        if request.job is not None:
+            with contextlib.suppress(FileNotFoundError):
+                place = _path(), os.getcwd()
+        message, connection = encode((place, request)), self._connections[worker]
+        connection.outgoing = memoryview(LENGTH.pack(len(message)) + message)
+        self._write(connection)
+
+    @property
+    def is_sending(self) -> bool:
+        return bool(self._sending)
+
+    def _write(self, connection: _Connection) -> None:
+        try:
+            num_sent = connection.socket.send(connection.outgoing, socket.MSG_NOSIGNAL)
+        except BlockingIOError:
+            num_sent = 0
+        except ConnectionError:  # reading will tell
+            num_sent = len(connection.outgoing)
+        connection.outgoing = connection.outgoing[num_sent:] or memoryview(b"")
+        if bool(connection.outgoing) != (connection.worker in self._sending):
+            self._sending ^= {connection.worker}
+            events = selectors.EVENT_READ | (selectors.EVENT_WRITE if connection.outgoing else 0)
+            self._selector.modify(connection.socket, events, connection)
+
+    def receive(self, timeout: float) -> Events:
+        events: Events = []
+        for key, ready in self._selector.select(timeout):
+            connection = key.data
+            if ready & selectors.EVENT_WRITE:
+                self._write(connection)
+            if not ready & selectors.EVENT_READ:
+                continue
+            try:
+                num_read = connection.socket.recv_into(self._scratch)
+            except ConnectionError:
+                num_read = 0
+            message = connection.incoming
+            message += self._scratch[:num_read]
+            if not num_read:
+                events.append((connection.worker, None))
+            elif len(message) > LENGTH.size and len(message) == LENGTH.size + LENGTH.unpack_from(message)[0]:
+                connection.incoming = bytearray()
+                events.append((connection.worker, decode(memoryview(message)[LENGTH.size :])))
+        return events
+
+    def close(self) -> None:
+        self._template.close()
+        self._selector.close()
+        while self._connections:
+            self._connections.popitem()[1].socket.close()

@@ -1,0 +1,227 @@
+"""The pool's decisions: who gets which batch, when to repeat one, and when to give up. It has no clock and no I/O."""
+
+from __future__ import annotations
+
+import heapq
+import math
+import statistics
+from collections import Counter, deque
+from typing import NamedTuple
+
+MAX_DEATHS = 3
+"""Of the workers that ran one batch, or of one worker in a row before it ran any."""
+_FIRST_PATIENCE = 5.0
+"""Seconds after which a batch is repeated, while none has been timed."""
+_SLACK = 0.002
+"""Seconds added to the patience: short batches vary by more than their length."""
+_HUNG_SECONDS = 10.0
+_PREPARE_SECONDS = 600.0
+
+
+class PoolWorkerStats(NamedTuple):
+    """What one worker of a pool has done. One that replaces another goes on with its figures.
+
+    Attributes:
+        batches: those whose result came from this worker.
+        median_seconds: the time from handing a batch out to its result, over the last 31; None if there is none.
+        repeats: batches that it was given although another worker had had them.
+        restarts: how often it was replaced, because it had died or hung.
+    """
+
+    batches: int
+    median_seconds: float | None
+    repeats: int
+    restarts: int
+
+
+class Death(NamedTuple):
+    """Too many workers have died: of the batch in a slot, or with None before they could run any."""
+
+    slot: int | None
+
+
+class _Work(NamedTuple):
+    slot: int | None
+    """None while the worker is being prepared."""
+    began: float
+    serial: int
+    """Of the step, or for a preparation of the job."""
+
+
+class Schedule:
+    """Hands the *slots* of one step at a time to workers, until each has a result. Times are seconds of any one clock.
+
+    A worker is *prepared* before it gets a slot: it receives the job, and shows that it is alive.
+    """
+
+    def __init__(self, num_workers: int) -> None:
+        self._idle = deque[int]()
+        self._unprepared = deque(range(num_workers))
+        """Idle, too."""
+        self._working: dict[int, _Work] = {}
+        self._hung_at: dict[int, float] = {}
+        """For the workers whose work no slot waits for."""
+        self._job = self._step = 0
+        self._jobs = [0] * num_workers
+        """The job for which each worker was last prepared."""
+        self._times = deque[float](maxlen=31)
+        self._own_times = [deque[float](maxlen=31) for _ in range(num_workers)]
+        self._batches, self._repeats, self._restarts = Counter[int](), Counter[int](), Counter[int]()
+        self._early_deaths = Counter[int]()
+        self._open: dict[int, set[int]] = {}
+        """The slots without a result, and who works on each."""
+        self.begin(0, 0.0)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether each slot has its result."""
+        return not self._open
+
+    @property
+    def open_slots(self) -> list[int]:
+        """Those without a result."""
+        return list(self._open)
+
+    @property
+    def is_under_way(self) -> bool:
+        """Whether any slot of the step has been handed out."""
+        return bool(self._tries)
+
+    def is_suspect(self, slot: int) -> bool:
+        """Tell whether a worker has died of this slot's batch, as far as we know."""
+        return slot in self._deaths
+
+    def prepare_again(self) -> None:
+        """Have each worker prepared before its next slot."""
+        self._job += 1
+        self._unprepared += self._idle
+        self._idle.clear()
+
+    def begin(self, num_slots: int, now: float) -> None:
+        """Begin a step. Results of earlier steps no longer count."""
+        for workers in self._open.values():
+            self._write_off(workers, now)
+        self._step += 1
+        self._open = {slot: set() for slot in range(num_slots)}
+        self._waiting = deque(range(num_slots))
+        self._repeat_at: list[tuple[float, int, int]] = []
+        """A heap of moments, each with a slot and the number of its last try."""
+        self._tries, self._deaths = Counter[int](), Counter[int]()
+        self._patience = 2 * statistics.median(self._times) + _SLACK if self._times else _FIRST_PATIENCE
+
+    def _write_off(self, workers: set[int], now: float) -> None:
+        for worker in workers:
+            self._hung_at[worker] = now + max(_HUNG_SECONDS, 10 * max(self._times, default=0))
+
+    def hand_out(self, now: float) -> list[tuple[int, int | None]]:
+        """Return workers, each with the slot that it is to run now, or with None if it is to be prepared."""
+        given: list[tuple[int, int | None]] = []
+        while self._idle and (slot := self._next_slot(now)) is not None:
+            worker = self._idle.popleft()
+            self._working[worker] = _Work(slot, now, self._step)
+            self._open[slot].add(worker)
+            self._repeats[worker] += slot in self._tries
+            # Twice as long each time, so that a batch that is merely long does not take all workers.
+            heapq.heappush(
+                self._repeat_at, (now + self._patience * 2 ** self._tries[slot], slot, self._tries[slot] + 1)
+            )
+            self._tries[slot] += 1
+            given.append((worker, slot))
+        while self._unprepared:
+            worker = self._unprepared.popleft()
+            self._working[worker], self._hung_at[worker] = _Work(None, now, self._job), now + _PREPARE_SECONDS
+            self._jobs[worker] = self._job
+            given.append((worker, None))
+        return given
+
+    def _next_slot(self, now: float) -> int | None:
+        if self._waiting:
+            return self._waiting.popleft()
+        return heapq.heappop(self._repeat_at)[1] if self._next_repeat() <= now else None
+
+    def _next_repeat(self) -> float:
+        while self._repeat_at:
+            moment, slot, tries = self._repeat_at[0]
+            if slot in self._open and tries == self._tries[slot]:
+                return moment
+            heapq.heappop(self._repeat_at)
+        return math.inf
+
+    def wake_at(self) -> float:
+        """Return when `hand_out` or `hung` will have news, unless a worker answers before."""
+        return min(self._next_repeat() if self._idle else math.inf, *self._hung_at.values(), math.inf)
+
+    def hung(self, now: float) -> list[int]:
+        """Return the workers that are to be replaced."""
+        return [worker for worker, moment in self._hung_at.items() if moment <= now]
+
+    def is_awaited(self, worker: int) -> bool:
+        """Tell whether a worker's answer matters: it is for an open slot, or its preparation for the present job."""
+        work = self._working[worker]
+        if work.slot is None:
+            return work.serial == self._job
+        return work.serial == self._step and work.slot in self._open
+
+    def answered(self, worker: int, now: float, *, has_failed: bool = False) -> int | None:
+        """Take note of an answer, and return the slot whose result it is, if it is the first."""
+        is_awaited, work = self.is_awaited(worker), self._working.pop(worker)
+        self._hung_at.pop(worker, None)
+        (self._idle if self._jobs[worker] == self._job and not has_failed else self._unprepared).append(worker)
+        if work.slot is None:
+            return None
+        if is_awaited:
+            self._open[work.slot].remove(worker)
+        if has_failed:
+            return None
+        self._early_deaths.clear()
+        self._times.append(now - work.began)
+        self._own_times[worker].append(now - work.began)
+        if not is_awaited:
+            return None
+        self._write_off(self._open.pop(work.slot), now)
+        self._batches[worker] += 1
+        return work.slot
+
+    def replaced(self, worker: int, *, has_died: bool) -> Death | None:
+        """Take note that a new worker has the number of one that died or was stopped; return a reason to give up."""
+        is_awaited = worker in self._working and self.is_awaited(worker)
+        work = self._working.pop(worker, None)
+        self._hung_at.pop(worker, None)
+        self._restarts[worker] += 1
+        if has_died:  # others may have died with it: they must not be held against the next batch that they get
+            self.prepare_again()
+        if worker in self._idle:
+            self._idle.remove(worker)
+        if worker not in self._unprepared:
+            self._unprepared.append(worker)
+        if work is not None and work.slot is None and has_died:
+            self._early_deaths[worker] += 1
+            if self._early_deaths[worker] >= MAX_DEATHS:
+                self._early_deaths.clear()
+                return Death(None)
+        if work is None or work.slot is None or not is_awaited:
+            return None
+        self._open[work.slot].remove(worker)
+        if not self._open[work.slot]:
+            self._waiting.append(work.slot)
+        if has_died:
+            self._deaths[work.slot] += 1
+        return Death(work.slot) if self._deaths[work.slot] >= MAX_DEATHS else None
+
+    def start_over(self) -> None:
+        """Forget all work: each worker has been replaced."""
+        self._idle, self._unprepared = deque(), deque(range(len(self._jobs)))
+        self._working, self._hung_at, self._open = {}, {}, {}
+        self._restarts.update(self._unprepared)
+
+    def stats(self) -> dict[int, PoolWorkerStats]:
+        """Return the figures of each worker."""
+        return {
+            worker: PoolWorkerStats(
+                self._batches[worker],
+                statistics.median(times) if times else None,
+                self._repeats[worker],
+                self._restarts[worker],
+            )
+            for worker, times in enumerate(self._own_times)
+        }

@@ -1,0 +1,117 @@
+"""The process from which workers are forked. It imports the frameworks once, so a worker starts in milliseconds.
+
+It is a new interpreter that computes nothing, so it has no thread or lock that a fork could break, and it never
+imports the chief's main module. It leads a process group, all of which the kernel kills when the chief dies.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import importlib
+import os
+import resource
+import select
+import signal
+import socket
+import struct
+import sys
+import traceback
+from typing import NoReturn
+
+from gradquorum.pool.pickling import decode, encode
+from gradquorum.pool.worker import Worker
+
+ORDER = struct.Struct("qq")
+"""From the chief: a worker's serial number, and 1 to start it or 0 to stop it. Back: that number and its exit code."""
+LENGTH = struct.Struct("Q")
+"""Begins each message between chief and worker."""
+_F_SETSIG = 10
+
+
+def main(control_descriptor: int, lifeline: int, modules: list[str]) -> None:
+    """Import modules, then start and stop workers until the chief ends this process."""
+    _die_with_chief(lifeline)
+    resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
+    for name in modules:
+        importlib.import_module(name)
+    control, processes = socket.socket(fileno=control_descriptor), dict[int, int]()
+    control.setblocking(True)
+    signal.signal(signal.SIGTERM, lambda *_: _end(processes))
+    while True:
+        order, descriptors, _, _ = socket.recv_fds(control, ORDER.size, 1)
+        if not order:
+            _end(processes)
+        serial, starts = ORDER.unpack(order)
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # until `processes` is true again
+        if not starts:
+            control.send(ORDER.pack(serial, _kill(processes.pop(serial)) if serial in processes else -signal.SIGKILL))
+        elif process := os.fork():
+            processes[serial] = process
+            os.close(descriptors[0])
+        else:
+            control.close()
+            _be_worker(socket.socket(fileno=descriptors[0]))
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+
+
+def _die_with_chief(lifeline: int) -> None:
+    """Have the kernel kill our group when a socket loses its peer: that needs no thread, and no GIL."""
+    fcntl.fcntl(lifeline, fcntl.F_SETOWN, -os.getpgrp())
+    fcntl.fcntl(lifeline, _F_SETSIG, signal.SIGKILL)
+    fcntl.fcntl(lifeline, fcntl.F_SETFL, os.O_ASYNC)
+    poll = select.poll()
+    poll.register(lifeline, select.POLLIN)
+    if poll.poll(0):  # it has lost it already
+        os._exit(0)
+
+
+def _kill(process: int) -> int:
+    os.kill(process, signal.SIGKILL)
+    return os.waitstatus_to_exitcode(os.waitpid(process, 0)[1])
+
+
+def _end(processes: dict[int, int]) -> NoReturn:
+    """Leave no zombie: the first process of a container may never collect one."""
+    for process in processes.values():
+        os.kill(process, signal.SIGKILL)
+    for process in processes.values():
+        os.waitpid(process, 0)
+    os._exit(0)
+
+
+def _be_worker(connection: socket.socket) -> NoReturn:
+    try:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+        connection.set_inheritable(False)
+        os.register_at_fork(after_in_child=connection.close)  # a child that outlives us must not hide our death
+        worker = Worker()
+        with contextlib.suppress(ConnectionError):
+            while True:
+                place, request = decode(_read(connection, LENGTH.unpack(_read(connection, LENGTH.size))[0]))
+                if place is not None:
+                    _move_to(*place)
+                answer = encode(worker.handle_remotely(request))
+                connection.sendall(LENGTH.pack(len(answer)) + answer)
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        os._exit(1)
+
+
+def _read(connection: socket.socket, num_bytes: int) -> bytes:
+    content = connection.recv(num_bytes, socket.MSG_WAITALL)
+    while len(content) < num_bytes:
+        if not (more := connection.recv(num_bytes - len(content), socket.MSG_WAITALL)):
+            raise ConnectionResetError
+        content += more
+    return content
+
+
+def _move_to(path: list[str], folder: str) -> None:
+    """Find modules and files as the chief does now."""
+    sys.path[:] = path
+    importlib.invalidate_caches()
+    with contextlib.suppress(OSError):
+        os.chdir(folder)

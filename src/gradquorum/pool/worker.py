@@ -1,0 +1,176 @@
+"""A worker of a pool, wherever it runs, and its messages. It answers each request once, in order."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import sys
+import traceback
+from abc import ABC, abstractmethod
+from collections.abc import Hashable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.pool.pickling import Packer, unpack
+
+
+class Task(NamedTuple):
+    """One batch of a step."""
+
+    seed: tuple[int, int, int]
+    """The pool's seed, the step's number and the slot."""
+    local_step: int
+    """The round's step, which only the pool knows."""
+    weight: float
+    batch: bytes
+    is_suspect: bool = False
+    """Whether a worker has died of it."""
+
+    @property
+    def slot(self) -> int:
+        """Its place in the step, and its `worker` in the round."""
+        return self.seed[2]
+
+
+class Parcel:
+    """Bytes that many workers need. Each gets them once; on Ray, each node.
+
+    Attributes:
+        content: packed objects. For a worker in this process, a job may also be given as it is.
+        reference: where Ray keeps them, once they have been sent.
+    """
+
+    def __init__(self, content: Any) -> None:
+        self.content = content
+        self.reference: Any = None
+
+
+class Request(NamedTuple):
+    """What a worker is to do, in this order. Without any of it, it only answers."""
+
+    job: Parcel | None
+    """Packed objects, the last of which is the `AbstractJob` for this task and later ones."""
+    parcels: dict[Hashable, Parcel]
+    task: Task | None
+
+
+class WorkerTraceback(Exception):
+    """The cause of an error that a worker has raised: its traceback there."""
+
+
+class Failure(NamedTuple):
+    """An exception on its way to the chief."""
+
+    error: bytes
+    text: str
+
+    @classmethod
+    def of(cls, error: BaseException) -> Failure:
+        """Pack an exception, also one whose class cannot be made from its `args`, or whose parts do not pickle."""
+        text, kind = "".join(traceback.format_exception(error)), type(error)
+        for form in (error, _Bare(kind, error.args, vars(error)), _Bare(kind, (str(error),), {})):
+            with contextlib.suppress(Exception):
+                if str(unpack(Packer(stays_here=True).add(form, "error").finish())[0]) == str(error):
+                    return cls(Packer().add(form, "error").finish(), text)
+        return cls(Packer().add(RuntimeError(f"{kind.__name__}: {error}"), "error").finish(), text)
+
+    def rebuild(self) -> BaseException:
+        """Return the exception, with the worker's traceback as its cause."""
+        try:
+            error: BaseException = unpack(self.error)[0]
+        except Exception:  # its class is one that only the worker has
+            error = RuntimeError(self.text.rstrip().rpartition("\n")[2])
+        error.__cause__ = WorkerTraceback(f"\n{self.text}")
+        return error
+
+
+class _Bare(NamedTuple):
+    """Pickles as an exception whose constructor is not called."""
+
+    kind: type[BaseException]
+    args: tuple[Any, ...]
+    attributes: dict[str, Any]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self.kind.__new__, (self.kind, *self.args), self.attributes
+
+
+class Answer(NamedTuple):
+    """The result of a task, or what was raised."""
+
+    result: bytes | None = None
+    spoiled: Sequence[Hashable] = ()
+    """The keys of the parcels that this worker needs again, because the task has changed what they set."""
+    failure: Failure | BaseException | None = None
+
+
+class AbstractJob(ABC):
+    """What a worker does with each batch of one loop."""
+
+    def receive(self, key: Any, content: bytes) -> None:
+        """Take a parcel in."""
+        raise AssertionError(f"this job has no parcel {key!r}")
+
+    @abstractmethod
+    def run(self, task: Task) -> Answer:
+        """Compute a batch's gradient, and offer it."""
+
+
+class Worker:
+    """Runs the tasks of its latest job."""
+
+    def __init__(self) -> None:
+        self._job: Any = None
+
+    def handle(self, request: Request) -> Answer:
+        """Carry a request out. After a failure the job must be sent again."""
+        try:
+            if request.job is not None:
+                self._job = _unpack_job(request.job.content)
+            for key, parcel in request.parcels.items():
+                self._job.receive(key, parcel.content)
+            answer: Answer = Answer() if request.task is None else self._job.run(request.task)
+        except BaseException as error:
+            return Answer(failure=error)
+        return answer
+
+    def handle_remotely(self, request: Request) -> Answer:
+        """Do the same for a chief in another process."""
+        answer = self.handle(request)
+        for stream in sys.stdout, sys.stderr:  # a worker ends by being killed
+            with contextlib.suppress(Exception):
+                stream.flush()
+        return (
+            answer._replace(failure=Failure.of(answer.failure)) if isinstance(answer.failure, BaseException) else answer
+        )
+
+
+def _unpack_job(content: bytes | AbstractJob) -> Any:
+    try:
+        return content if isinstance(content, AbstractJob) else unpack(content)[-1]
+    except (ImportError, AttributeError) as error:
+        raise InvalidArgumentError(
+            f"expected code that the workers can import, got {type(error).__name__}: {error}. Install "
+            "that module where they run, or send it along with cloudpickle.register_pickle_by_value(module)"
+        ) from error
+
+
+@contextlib.contextmanager
+def seeded(task: Task, *, restores: bool) -> Iterator[None]:
+    """Seed the global generators for a batch. In the chief's process it `restores` them afterwards."""
+    torch = sys.modules.get("torch")
+    with contextlib.ExitStack() as stack:
+        if restores:
+            stack.callback(random.setstate, random.getstate())
+            stack.callback(np.random.set_state, np.random.get_state())
+            if torch is not None:
+                stack.callback(torch.set_rng_state, torch.get_rng_state())
+        # Three numbers: with one, the three Mersenne Twisters would draw the same bits.
+        for_torch, for_numpy, for_random = np.random.SeedSequence(task.seed).generate_state(3).tolist()
+        if torch is not None:
+            torch.default_generator.manual_seed(for_torch)
+        np.random.seed(for_numpy)
+        random.seed(for_random)
+        yield

@@ -1,0 +1,134 @@
+"""Storages of tensors in shared memory, which the chief writes and workers can only read.
+
+Workers map it privately and without the right to write, so a write kills the worker and harms nobody. To find out which
+parameter it was, a worker allows writes for one batch: the kernel then copies each page that is written, and tells so.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import itertools
+import mmap
+import os
+import weakref
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from gradquorum.core.system.memfd import MemoryFile, MemoryHandle
+
+_PAGE = mmap.PAGESIZE
+_PRESENT, _SWAPPED, _OF_FILE = 4, 2, 1
+"""The highest three bits of an entry of /proc/self/pagemap."""
+
+
+class Address(NamedTuple):
+    """Where a storage is, for another process."""
+
+    file: MemoryHandle
+    file_bytes: int
+    offset: int
+    num_bytes: int
+
+
+def _whole_pages(num_bytes: int) -> int:
+    return -(-num_bytes // _PAGE) * _PAGE
+
+
+class Region:
+    """The chief's memory for one storage. It is given back to the system when neither this nor any tensor needs it."""
+
+    def __init__(self, file: MemoryFile, offset: int, num_bytes: int) -> None:
+        self.address, self._map = Address(file.handle(), len(file.map), offset, num_bytes), file.map
+        self._lease: Any = lambda: None
+        weakref.finalize(self, _free, file.map, offset, num_bytes, os.getpid()).atexit = False
+
+    @staticmethod
+    def make(sizes: Sequence[int]) -> Iterator[Region]:
+        """Yield regions of one new file, which takes memory only as they are written."""
+        offsets = [0, *itertools.accumulate(map(_whole_pages, sizes))]
+        file = MemoryFile.create(offsets[-1])
+        return (Region(file, offset, size) for offset, size in zip(offsets, sizes, strict=False))
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether any tensor has its memory."""
+        return self._lease() is not None
+
+    def fill(self, source: Any) -> Any:
+        """Copy a storage in, and return the copy."""
+        lease = np.frombuffer(self._map, np.uint8, self.address.num_bytes, self.address.offset)
+        self._lease = weakref.ref(lease)
+        weakref.finalize(lease, id, self).atexit = False  # keeps this region as long as the storage lives
+        return torch.from_numpy(lease).copy_(torch.empty(0, dtype=torch.uint8).set_(source)).untyped_storage()
+
+
+def _free(memory: mmap.mmap, offset: int, num_bytes: int, process: int) -> None:
+    if os.getpid() == process:
+        memory.madvise(mmap.MADV_REMOVE, offset, _whole_pages(num_bytes))
+
+
+def view_of(storage: Any, dtype: Any, offset: int, shape: Any, strides: Any) -> Any:
+    """Return a tensor on a storage."""
+    with torch.inference_mode(False):
+        return torch.empty(0, dtype=dtype, device="cpu").set_(storage, offset, shape, strides)
+
+
+def geometry_of(tensor: Any) -> tuple[Any, ...]:
+    """Return the arguments of `view_of` after the storage."""
+    return tensor.dtype, tensor.storage_offset(), tuple(tensor.shape), tensor.stride()
+
+
+class _Mapping:
+    """A worker's view of one file."""
+
+    def __init__(self, address: Address) -> None:
+        self.memory = np.frombuffer(MemoryFile.attach(address.file, address.file_bytes, private=True).map, np.uint8)
+        self.protect(mmap.PROT_READ)
+
+    def protect(self, rights: int) -> None:
+        start, length = ctypes.c_void_p(self.memory.ctypes.data), ctypes.c_size_t(len(self.memory))
+        if ctypes.CDLL(None, use_errno=True).mprotect(start, length, rights):
+            raise OSError(ctypes.get_errno(), "mprotect has failed")
+
+
+_mappings = weakref.WeakValueDictionary[str, _Mapping]()
+"""By the name of the file. One job hands them on to the next, which saves a fault for each page."""
+
+
+def shared_tensor(address: Address, *geometry: Any) -> Any:
+    """Return a worker's tensor on the chief's memory."""
+    mapping = _mappings.get(address.file.name) or _mappings.setdefault(address.file.name, _Mapping(address))
+    memory = mapping.memory[address.offset : address.offset + address.num_bytes]
+    weakref.finalize(memory, id, mapping).atexit = False
+    return view_of(torch.from_numpy(memory).untyped_storage(), *geometry)
+
+
+@contextlib.contextmanager
+def noting_writes(addresses: Iterable[Address]) -> Iterator[list[Address]]:
+    """Allow writes in a block. After it they are undone, and the yielded list has the storages that were written."""
+    written: list[Address] = []
+    found = [(address, _mappings[address.file.name]) for address in addresses]
+    try:
+        pagemap = os.open("/proc/self/pagemap", os.O_RDONLY)
+    except OSError:  # some sandboxes have none: there a write stays a crash
+        yield written
+        return
+    mappings = {mapping for _, mapping in found}
+    try:
+        for mapping in mappings:
+            mapping.protect(mmap.PROT_READ | mmap.PROT_WRITE)
+        yield written
+    finally:
+        for address, mapping in found:
+            start, length = mapping.memory.ctypes.data + address.offset, _whole_pages(address.num_bytes)
+            flags = np.frombuffer(os.pread(pagemap, length // _PAGE * 8, start // _PAGE * 8), np.uint64) >> 61
+            if np.isin(flags, (_PRESENT, _SWAPPED)).any():
+                written.append(address)
+                ctypes.CDLL(None).madvise(ctypes.c_void_p(start), ctypes.c_size_t(length), mmap.MADV_DONTNEED)
+        os.close(pagemap)
+        for mapping in mappings:
+            mapping.protect(mmap.PROT_READ)

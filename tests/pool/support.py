@@ -1,0 +1,32 @@
+"""Faults that strike a batch once, whichever worker runs it, and the processes that a pool has."""
+
+import contextlib
+import os
+from pathlib import Path
+
+
+def is_first_time(folder, name):
+    """Tell whether nobody has asked with this name before."""
+    with contextlib.suppress(FileExistsError):
+        Path(folder, str(name)).touch(exist_ok=False)
+        return True
+    return False
+
+
+def living(group):
+    """Return the processes of a process group, zombies aside."""
+    found = []
+    for path in Path("/proc").glob("[0-9]*/stat"):
+        with contextlib.suppress(OSError):
+            state, _, its_group = path.read_text().rpartition(")")[2].split()[:3]
+            found += [int(path.parent.name)] if int(its_group) == group and state != "Z" else []
+    return found
+
+
+def shared_files():
+    """Return the files of shared memory that this process has open."""
+    found = set()
+    for name in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(OSError):
+            found.add(os.readlink(f"/proc/self/fd/{name}"))
+    return {name for name in found if name.startswith("/memfd:gradquorum-") and len(name) > 50}

@@ -1,0 +1,131 @@
+"""The pool's decisions, against a clock of the test's own."""
+
+import math
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from gradquorum.pool.schedule import Death, Schedule
+
+
+def warmed_up(num_workers):
+    """Return a schedule whose workers are prepared, and have each run a batch in one second."""
+    schedule = Schedule(num_workers)
+    schedule.begin(num_workers, 0)
+    for now in (0, 1):
+        for worker, _ in schedule.hand_out(0):
+            schedule.answered(worker, now)
+    assert schedule.is_complete
+    return schedule
+
+
+def test_worker_is_prepared_before_its_first_slot_and_after_each_new_job():
+    schedule = Schedule(2)
+    schedule.begin(3, 0)
+    assert schedule.hand_out(0) == [(0, None), (1, None)]
+    assert schedule.answered(1, 1) is None
+    assert schedule.hand_out(1) == [(1, 0)]
+    schedule.prepare_again()
+    assert (schedule.answered(0, 2), schedule.answered(1, 2)) == (None, 0)
+    assert schedule.hand_out(2) == [(0, None), (1, None)]
+
+
+def test_late_batch_goes_to_an_idle_worker_after_twice_the_median_and_the_first_result_counts():
+    schedule = warmed_up(2)
+    schedule.begin(2, 10)
+    assert schedule.hand_out(10) == [(0, 0), (1, 1)]
+    assert schedule.wake_at() == math.inf  # nobody could repeat one
+    assert schedule.answered(1, 11) == 1
+    assert (schedule.hand_out(12), schedule.wake_at()) == ([], pytest.approx(12.002))
+    assert schedule.hand_out(12.002) == [(1, 0)]
+    assert (schedule.answered(1, 13), schedule.is_complete) == (0, True)
+    schedule.begin(1, 13)
+    assert (schedule.is_awaited(0), schedule.answered(0, 14), schedule.is_complete) == (False, None, False)
+    assert [(one.batches, one.repeats) for one in schedule.stats().values()] == [(1, 0), (3, 1)]
+
+
+def test_long_batch_is_repeated_ever_more_rarely():
+    schedule = warmed_up(8)
+    schedule.begin(1, 0)
+    assert [now for now in range(40) if schedule.hand_out(now)] == [0, 3, 8, 17, 34]
+
+
+def test_batch_that_has_not_begun_comes_before_a_repeat():
+    schedule = warmed_up(2)
+    schedule.begin(3, 0)
+    schedule.hand_out(0)
+    schedule.answered(1, 100)
+    assert schedule.hand_out(100) == [(1, 2)]
+
+
+def test_worker_hangs_only_once_others_have_done_its_batch():
+    schedule = warmed_up(2)
+    schedule.begin(1, 0)
+    schedule.hand_out(0)
+    assert schedule.hung(1000) == []
+    schedule.hand_out(1000)
+    schedule.answered(1, 1002)
+    assert (schedule.hung(1021), schedule.wake_at(), schedule.hung(1022)) == ([], 1022, [0])
+    assert schedule.replaced(0, has_died=False) is None
+    assert (schedule.hung(2000), schedule.hand_out(2000), schedule.stats()[0].restarts) == ([], [(0, None)], 1)
+
+
+def run_slot(schedule):
+    """Answer preparations until a worker gets a slot, and return that worker."""
+    while True:
+        given = schedule.hand_out(0)
+        for worker, slot in given:
+            if slot is None:
+                schedule.answered(worker, 0)
+        if running := [worker for worker, slot in given if slot is not None]:
+            return running[0]
+
+
+def test_batch_is_given_up_when_it_has_killed_three_workers():
+    schedule = warmed_up(2)
+    schedule.begin(1, 0)
+    assert not schedule.is_suspect(0)
+    assert [schedule.replaced(run_slot(schedule), has_died=True) for _ in range(3)] == [None, None, Death(0)]
+    assert schedule.is_suspect(0)
+
+
+def test_workers_that_died_together_while_idle_are_not_held_against_a_batch():
+    schedule = warmed_up(5)
+    schedule.begin(1, 0)
+    assert schedule.replaced(run_slot(schedule), has_died=True) is None
+    given = schedule.hand_out(0)
+    assert [slot for _, slot in given] == [None] * 5
+    assert [schedule.replaced(worker, has_died=True) for worker in range(1, 5)] == [None] * 4
+
+
+def test_worker_that_never_gets_ready_is_given_up():
+    schedule = Schedule(1)
+    schedule.begin(1, 0)
+    assert [schedule.hand_out(0) and schedule.replaced(0, has_died=True) for _ in range(3)] == [None, None, Death(None)]
+
+
+@given(st.integers(1, 4), st.lists(st.tuples(st.sampled_from("aaaawdfj"), st.integers(0, 3)), max_size=60))
+def test_each_slot_gets_one_result_whatever_happens(num_workers, events):
+    schedule, busy, now, results = Schedule(num_workers), {}, 0, []
+    schedule.begin(3, now)
+    for event, which in [*events, *[("a", 0)] * 20]:
+        for worker, slot in schedule.hand_out(now):
+            assert worker not in busy
+            busy[worker] = slot
+        assert busy or schedule.is_complete
+        now += 10 if event == "w" else 0.1
+        worker = list(busy)[which % len(busy)] if busy else None
+        if event == "j":
+            schedule.prepare_again()
+        elif event == "a" and busy:
+            slot = busy.pop(worker)
+            if schedule.answered(worker, now) is not None:
+                results.append(slot)
+        elif event == "f" and busy and not schedule.is_awaited(worker):
+            del busy[worker]
+            schedule.answered(worker, now, has_failed=True)
+        elif event == "d":
+            busy.pop(which % num_workers, None)
+            schedule.replaced(which % num_workers, has_died=True)
+    assert sorted(results) == [0, 1, 2]
