@@ -321,7 +321,7 @@ OUTSIDE = nn.Linear(1, 1)
         ),
         (lambda model, _: 0.5, 0, "one number, .* got float"),
         (lambda model, ids: model(ids).detach(), BATCHES[0], "got one that needs no gradient"),
-        (lambda model, ids: model(ids) * OUTSIDE.bias, 0, r"loss_of: .*OUTSIDE.weight: expected only .* ModuleDict"),
+        (lambda model, ids: model(ids) * OUTSIDE.bias, 0, r"loss_of: .*OUTSIDE.weight: expected only .*ModuleDict"),
         (
             lambda model, _: __import__("tests.torch.plain_loop", fromlist=["_"]).torch.nn.Linear(1, 1).bias.sum(),
             0,

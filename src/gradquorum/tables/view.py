@@ -98,10 +98,10 @@ class TableView(AbstractReader):
         deadline = Deadline(timeout)
         while True:
             self.check()
-            loads, step = self._words[2], self.step  # before the rows
-            if not loads % 2:
+            before, step = self._words[2], self.step  # before the rows
+            if not before % 2:
                 arrays = self.tables.lookup(ids)
-                if loads == self._words[2]:
+                if before == self._words[2]:
                     return Rows(arrays, step)
             elif deadline.passed:
                 raise DeadlineExceededError(f"lookup: still being loaded after {timeout} s", have=0, need=1)

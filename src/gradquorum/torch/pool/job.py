@@ -119,7 +119,9 @@ class Job(AbstractJob):
         kept = {key: _without_graph(change) for key, change in changes.items()} if task.slot == 0 else {}
         packer = Packer(self._known, stays_here=self._is_inline)
         packer.add(kept, "the state that loss_of has left on the model", as_state)
-        return Answer(packer.add((loss.item(), output, gradients), "the output of loss_of", by_value).finish(), list(changes))
+        return Answer(
+            packer.add((loss.item(), output, gradients), "the output of loss_of", by_value).finish(), list(changes)
+        )
 
     def _identities(self) -> dict[str, tuple[Any, ...]]:
         """Return what differs once a parameter is replaced, given other data, or written to as autograd sees."""
