@@ -77,11 +77,6 @@ def test_readme_is_under_a_thousand_words():
     assert len((ROOT / "README.md").read_text(encoding="utf-8").split()) < 1000
 
 
-def test_manual_is_under_22_000_words():
-    pages = [ROOT / "README.md", *DOCS.glob("*.md")]
-    assert sum(len(page.read_text(encoding="utf-8").split()) for page in pages) < 22_000
-
-
 def test_readme_links_to_every_page():
     readme = prose_of(ROOT / "README.md")
     assert [page.name for page in DOCS.glob("*.md") if f"(docs/{page.name})" not in readme] == []

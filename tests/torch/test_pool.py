@@ -6,6 +6,7 @@ import dataclasses
 import gc
 import os
 import pickle
+import re
 import shutil
 import signal
 import subprocess
@@ -396,3 +397,13 @@ def test_bits_depend_neither_on_the_workers_nor_on_their_deaths_nor_on_that_of_t
     assert code == 0, errors
     digests, restarts = zip(*results, *resumed, strict=True)
     assert (len(set(digests)), restarts) == (1, ("0", "20", "20", "20", "0"))
+
+
+def test_programs_of_the_page_train_and_resume(tmp_path, monkeypatch, capsys):
+    page = (Path(__file__).parents[2] / "docs" / "pool.md").read_text(encoding="utf-8")
+    training, save, load, with_numpy = re.findall(r"^```python\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
+    monkeypatch.chdir(tmp_path)
+    exec(training + save + "pool.step = 0\n" + load, names := {"__name__": "__main__"})
+    exec(with_numpy, {"__name__": "__main__"})
+    first, *_, last, of_numpy = map(float, re.findall(r"loss (\S+)", capsys.readouterr().out))
+    assert (names["pool"].step, last < min(first, 0.1), of_numpy < 0.01) == (100, True, True)
