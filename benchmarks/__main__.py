@@ -17,6 +17,7 @@ from gradquorum.core.engine import available_engines
 
 QUESTIONS = (
     "step",
+    "handing_out",
     "table_size",
     "ray_step",
     "imports",
@@ -55,9 +56,9 @@ def parse() -> argparse.Namespace:
         help="write the figures into README.md, docs/ and benchmarks/results/ (needs all rivals)",
     )
     arguments = parser.parse_args()
-    is_whole = not arguments.only or set(arguments.only) in map(set, docs.RENEWED_ALONE.values())
+    is_whole = not arguments.only or set(arguments.only) <= docs.RENEWED_ALONE.keys()
     if arguments.write_docs and (lines := ["--only was given"] * (not is_whole) + docs.missing()):
-        parts = "".join(f", or --only {' '.join(questions)}" for questions in docs.RENEWED_ALONE.values())
+        parts = f", or --only with some of {', '.join(docs.RENEWED_ALONE)}"
         parser.error(f"--write-docs needs a run of everything{parts}: {'; '.join(lines)}. Try: {docs.COMMAND}")
     return arguments
 

@@ -1,4 +1,4 @@
-"""Whole training steps beside DistributedDataParallel, Hogwild, one process and FBGEMM."""
+"""Whole training steps of a pool beside `SyncReplicas`, DistributedDataParallel, Hogwild, one process and FBGEMM."""
 
 from __future__ import annotations
 
@@ -15,22 +15,27 @@ import numpy as np
 
 from benchmarks.measure import digits
 from benchmarks.report import Figure, Options, Report, figures_table, table
-from benchmarks.step.names import ALONE, DDP, FBGEMM, HOGWILD, OURS, OURS_ALONE, OURS_WAITING, PARAMETERS
+from benchmarks.step.names import ALONE, BACKUP, DDP, FBGEMM, HOGWILD, OURS, OURS_ALONE, OURS_DDP, PARAMETERS, SYNC
 
-MODELS, OPTIMIZERS = ("towers", "dlrm"), {"adagrad": "Adagrad", "adam": "Adam"}
-RATIOS = {
+MODELS, OPTIMIZERS = {"towers": 20, "dlrm": 10}, {"adagrad": "Adagrad", "adam": "Adam"}
+"""Each model with the timed steps of a block."""
+HEADLINES = {
     "two workers: DistributedDataParallel": (OURS, DDP),
     "two workers: Hogwild": (OURS, HOGWILD),
     "two workers: one process with FBGEMM": (OURS, FBGEMM),
+    "two workers: one process with our optimizer": (OURS, OURS_ALONE),
     "one process, one import changed: `torch.optim`": (OURS_ALONE, ALONE),
-    "`gq.Parameters`: DistributedDataParallel": (PARAMETERS, DDP),
-    "`gq.Parameters`: Hogwild": (PARAMETERS, HOGWILD),
-    "`gq.Parameters`: one process with FBGEMM": (PARAMETERS, FBGEMM),
+}
+RATIOS = HEADLINES | {
+    "two workers: DistributedDataParallel with our optimizer": (OURS, OURS_DDP),
+    "two workers: `SyncReplicas`": (OURS, SYNC),
+    "two workers: `gq.Parameters`": (OURS, PARAMETERS),
 }
 RATIOS_WITH_STRAGGLERS = {
-    "stragglers, two of three: DistributedDataParallel": (OURS, DDP),
-    "stragglers, two of three: Hogwild": (OURS, HOGWILD),
-    "stragglers, two of three: ours waiting for all": (OURS, OURS_WAITING),
+    "with stragglers: DistributedDataParallel": (OURS, DDP),
+    "with stragglers: Hogwild": (OURS, HOGWILD),
+    "with stragglers: `SyncReplicas`, waiting for both": (OURS, SYNC),
+    "with stragglers: `SyncReplicas`, two of three": (OURS, BACKUP),
 }
 """The rows of the summary, each with the system whose speed it divides by that of the other."""
 _LAST_STEPS = 5
@@ -46,7 +51,8 @@ def run(options: Options) -> Report:
     else:
         cases = [*itertools.product(MODELS, OPTIMIZERS, [False]), *itertools.product(MODELS, ["adagrad"], [True])]
         for model, optimizer, stragglers in cases:
-            blocks = compare(model, optimizer, *["--stragglers"] * stragglers, *["--blocks=1"] * options.quick)
+            flags = ["--stragglers"] * stragglers + ["--blocks=1"] * options.quick
+            blocks = compare(model, optimizer, f"--steps={MODELS[model]}", *flags)
             column = f"{model}, {OPTIMIZERS[optimizer]}"
             title = column + ", stragglers" * stragglers
             report.data[title] = {name: _medians(runs) for name, runs in blocks.items()}

@@ -8,22 +8,23 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks import plot, rivals, scaling
-from benchmarks.bench_step import RATIOS
+from benchmarks.bench_step import HEADLINES
 from benchmarks.report import Figure, environment_line, figures_table, figures_tables
 
 ROOT = Path(__file__).parents[1]
 STEPS, ROUNDS = "benchmarks/results/steps.json", "benchmarks/results/rounds.json"
-RAY_STEPS = scaling.RESULTS
-RENEWED_ALONE = {STEPS: ("step", "table_size"), RAY_STEPS: ("ray_step",)}
-"""The questions that can be run without the others, by the file of their results. All others are in `ROUNDS`."""
+RAY_STEPS, HANDING_OUT = scaling.RESULTS, "benchmarks/results/handing_out.json"
+RENEWED_ALONE = {"step": STEPS, "handing_out": HANDING_OUT, "ray_step": RAY_STEPS}
+"""The questions that can be run without the others, each with the file of its results. All others are in `ROUNDS`."""
+_RESULTS = (*RENEWED_ALONE.values(), ROUNDS)
 BEGIN, END = "<!-- figures of make bench: begin -->", "<!-- figures of make bench: end -->"
-HEADLINE_ROWS = tuple(RATIOS)[:4]
 SECTIONS = {
     "Whole steps": ("step",),
-    "The size of the table": ("table_size",),
+    "Handing batches out": ("handing_out",),
     "Whole steps on Ray": ("ray_step",),
     "Whole rounds": ("shapes",),
     "Whole rounds, if the rivals keep their freed memory": ("kept_memory",),
+    "The size of the table": ("table_size",),
     "One process": ("imports", "round", "flat", "memory", "parallel", "density"),
     "Worker processes": ("process",),
     "Ray": ("ray",),
@@ -70,18 +71,19 @@ def summary(result: dict[str, Any]) -> str:
 
 def stored() -> dict[str, Any]:
     """Return the runs that the pages show, by path."""
-    return {path: json.loads((ROOT / path).read_text()) for path in (*RENEWED_ALONE, ROUNDS) if (ROOT / path).exists()}
+    return {path: json.loads((ROOT / path).read_text()) for path in _RESULTS if (ROOT / path).exists()}
 
 
 def pages(runs: dict[str, Any]) -> dict[str, str]:
     """Return, by path, the text of each page with the figures of the runs in it."""
     steps, on_ray, rounds = runs[STEPS], runs[RAY_STEPS], runs[ROUNDS]
-    env, headlines = steps["environment"], [f for f in _figures(steps, "step") if f.case in HEADLINE_ROWS]
+    env, headlines = steps["environment"], [f for f in _figures(steps, "step") if f.case in HEADLINES]
     medians = [Figure(figure.what, figure.median, None, figure.case) for figure in headlines]
     machine = f"{env['cpu']}, {env['num_cpus']} cores; [versions, method and all figures](docs/benchmarks.md)."
     parts = [
         f"{_source(steps)}\n\n![A step by phase](steps.svg)\n\n{summary(steps)}",
         "![Loss against time](losses.svg)\n",
+        f"{_source(runs[HANDING_OUT], env)}\n\n{summary(runs[HANDING_OUT])}",
         f"{_source(on_ray, env)}\n\n{summary(on_ray)}",
         f"{_source(rounds, env)}\n\n![How many times longer others take](shapes.svg)\n\n{summary(rounds)}",
     ]
@@ -96,9 +98,8 @@ def pages(runs: dict[str, Any]) -> dict[str, str]:
 def write(result: dict[str, Any]) -> list[str]:
     """Store a run in place of the earlier one of its questions; write the pages and pictures. Return the paths."""
     runs = stored()
-    paths = {question: path for path, questions in RENEWED_ALONE.items() for question in questions}
-    for path in (*RENEWED_ALONE, ROUNDS):
-        if asked := [name for name in result["questions"] if paths.get(name, ROUNDS) == path]:
+    for path in _RESULTS:
+        if asked := [name for name in result["questions"] if RENEWED_ALONE.get(name, ROUNDS) == path]:
             runs[path] = result | {key: {name: result[key][name] for name in asked} for key in ("figures", "questions")}
     files = pages(runs) | {path: json.dumps(run, indent=1) + "\n" for path, run in runs.items()}
     for path, text in files.items():

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.step.names import OURS, OURS_ALONE, PARAMETERS
+from benchmarks.step.names import OURS
 
 STEP_PANELS = ("towers, Adagrad", "dlrm, Adagrad")
 _PHASE_COLORS = {"gradient": "#b0b7c3", "optimizer": "#e8833a", "apply, merge, wake-up": "#2f6fde"}
@@ -30,7 +30,7 @@ def _save(figure: Any, path: str) -> str:
 
 def draw_steps(comparisons: dict[str, Any], path: str) -> str:
     """Draw each system's step, split into its phases."""
-    figure, panels = _pyplot().subplots(1, 2, figsize=(10, 3.3), layout="constrained", sharey=True)
+    figure, panels = _pyplot().subplots(1, 2, figsize=(10, 3.8), layout="constrained", sharey=True)
     order = sorted(comparisons[STEP_PANELS[0]], key=lambda name: -comparisons[STEP_PANELS[0]][name]["step"])
     for axes, title in zip(panels, STEP_PANELS, strict=True):
         systems, left = [comparisons[title][name] for name in order], np.zeros(len(order))
@@ -46,7 +46,7 @@ def draw_steps(comparisons: dict[str, Any], path: str) -> str:
         axes.set(title=title, xlabel="ms a step", xlim=(0, 1.1 * totals.max()))
         axes.spines[["top", "right"]].set_visible(False)
     for label in panels[0].get_yticklabels():
-        label.set_fontweight("bold" if label.get_text() in (OURS, PARAMETERS, OURS_ALONE) else "normal")
+        label.set_fontweight("bold" if label.get_text() == OURS else "normal")
     figure.legend(*panels[0].get_legend_handles_labels(), loc="outside lower center", ncols=3, frameon=False)
     return _save(figure, path)
 

@@ -16,9 +16,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.step", description=__doc__)
     parser.add_argument("model", choices=MODELS)
     parser.add_argument("optimizer", choices=OPTIMIZERS)
-    parser.add_argument(
-        "--stragglers", action="store_true", help="three workers; one gradient in ten takes 100 ms longer"
-    )
+    parser.add_argument("--stragglers", action="store_true", help="one gradient in ten takes 100 ms longer")
     parser.add_argument("--rows", type=int, help="of each table, in place of the model's own number")
     parser.add_argument("--steps", type=int, default=20, help="timed ones in a block")
     parser.add_argument("--blocks", type=int, default=5, help="timed ones of each system")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
 import importlib.util
 import os
@@ -16,11 +17,10 @@ import torch
 import torch.multiprocessing
 
 import gradquorum as gq
-from benchmarks.step import names
+from benchmarks.step import names, pool
 from benchmarks.step.models import MODELS
-from benchmarks.step.setup import WARM_UP, Comparison, Start, states_of, step_all
+from benchmarks.step.setup import BATCHES_PER_STEP, WARM_UP, Comparison, Start, states_of, step_all
 from benchmarks.step.worker import Step, serve, train_alone
-from gradquorum.torch import optim
 
 Block = dict[str, Any]
 """The means of a block: `step` and its `phases` in seconds, and `gradients` in a step; the `losses` of all steps."""
@@ -38,9 +38,9 @@ class Chief:
         for state in states_of(self._theirs).values():
             for tensor in filter(torch.is_tensor, state.values()):
                 tensor.share_memory_()
-        kind = optim.Adagrad if comparison.optimizer == "adagrad" else optim.SparseAdam
-        self._ours = [kind(self._model.parameters(), comparison.lr)]
-        self._ours[0].state.update(states_of(self._theirs))
+        self._states = [states_of(self._theirs)[parameter] for parameter in self._model.parameters()]
+        self._ours = [comparison.our_optimizer(self._model, self._states)]
+        self._stack = stack
         self._pipes = stack.enter_context(self._workers())
         self._server = stack.enter_context(gq.Server())
         self._merged: dict[int, float] = {}
@@ -48,13 +48,14 @@ class Chief:
 
     def systems(self) -> dict[str, Callable[[int], Block]]:
         """Return by name the function that runs a block of each system; ours is the first."""
-        everybody = self._comparison.num_workers
-        systems = {names.OURS: self._with_torch_optim(names.OURS, 2), names.PARAMETERS: self._with_parameters()}
-        if self._comparison.stragglers:
-            systems[names.OURS_WAITING] = self._with_torch_optim(names.OURS_WAITING, everybody)
-        systems[names.DDP] = lambda block: _block_of(self._ask("all_reduce", block), everybody)
+        systems = {names.OURS: self._with_pool(), names.SYNC: self._with_torch_optim(names.SYNC, BATCHES_PER_STEP)}
+        systems[names.DDP] = lambda block: _block_of(self._ask("all_reduce", block, False))
         systems[names.HOGWILD] = self._hogwild
-        if not self._comparison.stragglers:
+        if self._comparison.stragglers:
+            systems[names.BACKUP] = self._with_torch_optim(names.BACKUP, self._comparison.num_workers)
+        else:
+            systems[names.OURS_DDP] = lambda block: _block_of(self._ask("all_reduce", block, True))
+            systems[names.PARAMETERS] = self._with_parameters()
             systems[names.ALONE] = functools.partial(self._alone, self._theirs)
             systems[names.OURS_ALONE] = functools.partial(self._alone, self._ours)
             if self._comparison.optimizer == "adagrad" and importlib.util.find_spec("fbgemm_gpu"):
@@ -87,19 +88,35 @@ class Chief:
             for process in processes:
                 process.join()
 
-    def _ask(self, *call: Any, meanwhile: Callable[[], object] = bool) -> list[Any]:
-        """Have all workers make a call, and return their answers."""
-        for pipe in self._pipes:
+    def _ask(
+        self, *call: Any, num_workers: int = BATCHES_PER_STEP, meanwhile: Callable[[], object] = bool
+    ) -> list[Any]:
+        """Have the workers make a call, and return their answers."""
+        for pipe in self._pipes[:num_workers]:
             pipe.send(call)
         meanwhile()
-        return [pipe.recv() for pipe in self._pipes]
+        return [pipe.recv() for pipe in self._pipes[:num_workers]]
+
+    def _with_pool(self) -> Callable[[int], Block]:
+        comparison, model = self._comparison, copy.deepcopy(self._model)
+        optimizer = comparison.our_optimizer(model, self._states)
+        steps = zip(*map(comparison.batches, range(BATCHES_PER_STEP)), strict=True)
+        batches = [batch for step in steps for batch in step]
+        workers = gq.torch.WorkerPool(model, BATCHES_PER_STEP, batches_per_step=BATCHES_PER_STEP)
+        self._stack.enter_context(workers)
+
+        def run(block: int) -> Block:
+            self._start.restore_model(model, [optimizer])
+            return _block_of([pool.train(workers, optimizer, batches, comparison, block)])
+
+        return run
 
     def _restore(self) -> None:
         self._start.restore_model(self._model, self._theirs)
 
     def _hogwild(self, block: int) -> Block:
         self._restore()
-        return _block_of(self._ask("hogwild", block), self._comparison.num_workers)
+        return _block_of(self._ask("hogwild", block))
 
     def _alone(self, optimizers: list[Any], block: int) -> Block:
         self._restore()
@@ -118,13 +135,13 @@ class Chief:
 
     def _train_alone(self, model: Any, optimizers: list[Any]) -> Block:
         steps = train_alone(model, optimizers, self._batches, [0.0] * len(self._batches), bool)
-        return _block_of([steps], self._comparison.num_workers)
+        return _block_of([steps])
 
-    def _group(self) -> gq.AccumulatorGroup:
+    def _group(self, num_workers: int) -> gq.AccumulatorGroup:
         specs = gq.torch.module_specs(self._model, "MEAN_BY_COUNT")
-        return self._server.group(specs, expected_workers=self._comparison.num_workers, max_per_worker=1)
+        return self._server.group(specs, expected_workers=num_workers, max_per_worker=1)
 
-    def _with_torch_optim(self, name: str, num_required: int) -> Callable[[int], Block]:
+    def _with_torch_optim(self, name: str, num_workers: int) -> Callable[[int], Block]:
         parameters = dict(self._model.named_parameters())
 
         def update(gradients: Any, step: int) -> None:
@@ -133,9 +150,9 @@ class Chief:
             step_all(self._ours)
             self._updated.append(perf_counter())
 
-        sync = gq.SyncReplicas(self._group(), num_required, num_workers=self._comparison.num_workers, update=update)
-        self._ask("join", name, sync, None)
-        return functools.partial(self._quorum, name, sync, self._restore)
+        sync = gq.SyncReplicas(self._group(num_workers), BATCHES_PER_STEP, num_workers=num_workers, update=update)
+        self._ask("join", name, sync, None, num_workers=num_workers)
+        return functools.partial(self._quorum, name, sync, num_workers, self._restore)
 
     def _with_parameters(self) -> Callable[[int], Block]:
         def learning_rate(step: int) -> float:
@@ -143,7 +160,7 @@ class Chief:
             return self._comparison.lr
 
         group, kind = (
-            self._group(),
+            self._group(BATCHES_PER_STEP),
             gq.optim.Adagrad if self._comparison.optimizer == "adagrad" else gq.optim.SparseAdam,
         )
         params = gq.Parameters(group, kind(learning_rate), init=dict(self._model.named_parameters()))
@@ -163,15 +180,17 @@ class Chief:
                 table.num_updates = 0
 
         last.update = update_and_note
-        sync = gq.SyncReplicas(group, 2, num_workers=self._comparison.num_workers, update=params)
+        sync = gq.SyncReplicas(group, BATCHES_PER_STEP, num_workers=BATCHES_PER_STEP, update=params)
         self._ask("join", names.PARAMETERS, sync, params)
-        return functools.partial(self._quorum, names.PARAMETERS, sync, restore)
+        return functools.partial(self._quorum, names.PARAMETERS, sync, BATCHES_PER_STEP, restore)
 
-    def _quorum(self, name: str, sync: gq.SyncReplicas, restore: Callable[[], None], block: int) -> Block:
+    def _quorum(
+        self, name: str, sync: gq.SyncReplicas, num_workers: int, restore: Callable[[], None], block: int
+    ) -> Block:
         restore()
         self._merged, self._updated, first = {}, [], sync.group.global_step
         run = functools.partial(sync.run, self._comparison.num_steps, timeout=120)
-        workers = self._ask("quorum", name, block, first, meanwhile=run)
+        workers = self._ask("quorum", name, block, first, num_workers=num_workers, meanwhile=run)
         rounds = [[steps[number] for steps in workers if number in steps] for number in range(len(self._updated))]
         paths = []
         for number in range(WARM_UP, len(rounds)):
@@ -183,13 +202,13 @@ class Chief:
         return {"step": sum(phases.values()), "phases": phases, "gradients": gradients, "losses": _losses(rounds)}
 
 
-def _block_of(processes: list[list[Step]], num_gradients: int) -> Block:
-    """Return the block of processes that each make every step. DDP's gradient includes its all-reduce."""
+def _block_of(processes: list[list[Step]]) -> Block:
+    """Return the block of processes that each make every step. The gradient includes all communication."""
     moments = np.array(processes)[:, WARM_UP:, :3]
     return {
         "step": np.ptp(moments) / moments.shape[1],
         "phases": dict(zip(("gradient", "optimizer"), np.diff(moments).mean((0, 1)), strict=True)),
-        "gradients": num_gradients,
+        "gradients": BATCHES_PER_STEP,
         "losses": _losses(zip(*processes, strict=True)),
     }
 

@@ -11,9 +11,12 @@ import torch
 from torch import Tensor
 
 from benchmarks.step.models import MODELS, Batch, Model
+from gradquorum.torch import optim
 
 WARM_UP = 3
 """Steps at the beginning of a block that are not timed."""
+BATCHES_PER_STEP = 2
+"""Also the number of workers, apart from a backup."""
 OPTIMIZERS = ("adagrad", "adam")
 _LEARNING_RATES = {"towers": {"adagrad": 0.02, "adam": 0.005}, "dlrm": {"adagrad": 0.003, "adam": 0.001}}
 _DELAY_SECONDS = 0.1
@@ -30,7 +33,8 @@ class Comparison:
 
     @property
     def num_workers(self) -> int:
-        return 3 if self.stragglers else 2
+        """With the backup."""
+        return BATCHES_PER_STEP + self.stragglers
 
     @property
     def lr(self) -> float:
@@ -60,6 +64,12 @@ class Comparison:
         (0 * model(self.batches(0)[0])).backward()
         step_all(optimizers)
         return optimizers
+
+    def our_optimizer(self, model: Model, states: Iterable[dict[str, Any]]) -> Any:
+        """Return ours for a model. To save memory, it has the `states` of other optimizers, one for each parameter."""
+        optimizer = (optim.Adagrad if self.optimizer == "adagrad" else optim.SparseAdam)(model.parameters(), self.lr)
+        optimizer.state.update(zip(model.parameters(), states, strict=True))
+        return optimizer
 
 
 def step_all(optimizers: Iterable[Any]) -> None:

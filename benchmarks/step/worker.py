@@ -14,7 +14,7 @@ import torch.distributed
 
 import gradquorum as gq
 from benchmarks.step.models import Batch, Model, offsets_of
-from benchmarks.step.setup import WARM_UP, Comparison, Start, states_of, step_all
+from benchmarks.step.setup import BATCHES_PER_STEP, WARM_UP, Comparison, Start, states_of, step_all
 
 
 class Step(NamedTuple):
@@ -61,22 +61,26 @@ class Worker:
         self._model, self._optimizers = model, optimizers  # in shared memory
         self._batches = comparison.batches(index)
         self._handles: dict[str, Any] = {}
+        if index == BATCHES_PER_STEP:  # the backup serves only `SyncReplicas`
+            return
         for state in states_of(optimizers).values():  # or the first blocks would pay for mapping their pages
             for tensor in filter(torch.is_tensor, state.values()):
                 tensor.mul_(1)
-        torch.distributed.init_process_group("gloo", rendezvous, rank=index, world_size=comparison.num_workers)
+        torch.distributed.init_process_group("gloo", rendezvous, rank=index, world_size=BATCHES_PER_STEP)
         self._own = copy.deepcopy(model)
-        self._own_optimizers = comparison.torch_optimizers(self._own)
+        self._theirs = comparison.torch_optimizers(self._own)
+        self._ours = [comparison.our_optimizer(self._own, map(states_of(self._theirs).get, self._own.parameters()))]
         self._replica = torch.nn.parallel.DistributedDataParallel(self._own, init_sync=False)
         self._head = copy.deepcopy(model, {id(model.tables): None})
 
     def join(self, name: str, sync: gq.SyncReplicas, params: gq.Parameters | None) -> None:
         self._handles[name] = sync.worker(self._index), params
 
-    def all_reduce(self, block: int) -> list[Step]:
-        self._start.restore_model(self._own, self._own_optimizers)
+    def all_reduce(self, block: int, with_ours: bool) -> list[Step]:
+        optimizers = self._ours if with_ours else self._theirs
+        self._start.restore_model(self._own, optimizers)
         delays = self._comparison.delays(self._index, block)
-        return train_alone(self._replica, self._own_optimizers, self._batches, delays, torch.distributed.barrier)
+        return train_alone(self._replica, optimizers, self._batches, delays, torch.distributed.barrier)
 
     def hogwild(self, block: int) -> list[Step]:
         for state in states_of(self._optimizers).values():
@@ -134,4 +138,5 @@ def serve(pipe: Any, *arguments: Any) -> None:
     worker = Worker(*arguments)
     for method, *rest in iter(pipe.recv, None):
         pipe.send(getattr(worker, method)(*rest))
-    torch.distributed.destroy_process_group()
+    if torch.distributed.is_initialized():
+        torch.distributed.destroy_process_group()
