@@ -1,0 +1,65 @@
+"""With sparse gradients, a pool's memory grows neither with the table nor with the number of steps."""
+
+import os
+import re
+import sys
+from pathlib import Path
+
+import cloudpickle
+import pytest
+
+import gradquorum as gq
+from tests.support import TIMEOUT
+
+torch = pytest.importorskip("torch")
+
+pytestmark = [
+    pytest.mark.frameworks,
+    pytest.mark.skipif(sys.platform != "linux", reason="worker processes need Linux"),
+    pytest.mark.skipif("asan" in os.environ.get("LD_PRELOAD", ""), reason="the sanitizer holds freed memory back"),
+    pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),
+]
+DIM, BATCH_SIZE, MIB = 16, 4096, 1 << 20
+"""A batch has 32 kB of ids, and its gradient 256 kB."""
+
+
+def resident(kind):
+    """Return this process's bytes in memory: its own are "Anon", and shared ones "Shmem"."""
+    return 1024 * int(re.search(rf"Rss{kind}:\s*(\d+)", Path("/proc/self/status").read_text())[1])
+
+
+def loss_of(model, ids):
+    return model.table(ids).square().mean(), (resident("Anon"), resident("Shmem"))
+
+
+@pytest.fixture(scope="module")
+def train():
+    """Return a function that trains a new table, and returns the bytes of the worker and the chief at each step."""
+    model = torch.nn.Module()
+
+    def train(num_rows, num_steps):
+        model.table = torch.nn.Embedding.from_pretrained(torch.ones(num_rows, DIM), freeze=False, sparse=True)
+        optimizer = gq.torch.optim.Adagrad(model.parameters())
+        batches, sizes = (torch.randint(num_rows, (BATCH_SIZE,)) for _ in range(2 * num_steps)), []
+        for step in pool.backward(loss_of, batches, timeout=TIMEOUT):
+            optimizer.step()
+            own, shared = step.outputs[0]
+            sizes.append({"worker": own, "chief": resident("Anon"), "shared": shared + resident("Shmem")})
+        return sizes
+
+    cloudpickle.register_pickle_by_value(sys.modules[__name__])  # so that the worker need not import pytest
+    with gq.torch.WorkerPool(model, 1, batches_per_step=2) as pool:
+        yield train
+    cloudpickle.unregister_pickle_by_value(sys.modules[__name__])
+
+
+def test_memory_of_a_worker_when_the_table_has_64_mib_more_expect_the_same(train):
+    small, large = (train(num_rows, 5)[-1]["worker"] for num_rows in (10_000, 10_000 + 64 * MIB // (4 * DIM)))
+    assert large - small < 8 * MIB
+
+
+def test_memory_when_steps_go_on_expect_no_growth(train):
+    sizes = train(10_000, 200)  # to keep even the batches would take 9 MiB in the last 150 steps
+    for whose in sizes[0]:
+        early, late = ([one[whose] for one in part] for part in (sizes[30:50], sizes[-20:]))
+        assert min(late) - max(early) < 3 * MIB, whose
