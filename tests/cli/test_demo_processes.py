@@ -1,9 +1,7 @@
 """`gradquorum demo --processes`: the word vectors, trained by worker processes."""
 
-import multiprocessing
 import os
 import signal
-from concurrent.futures.process import BrokenProcessPool
 
 import numpy as np
 import pytest
@@ -11,6 +9,8 @@ import pytest
 from gradquorum.cli import main
 from gradquorum.cli.demo.corpus import Corpus
 from gradquorum.cli.demo.training import Examples, Settings, Training
+from tests.cli.support import processes
+from tests.pool.support import living
 from tests.support import TEXT
 
 pytestmark = pytest.mark.slow
@@ -34,13 +34,28 @@ def test_training_by_processes_gives_the_bits_that_training_by_threads_gives(exa
     np.testing.assert_array_equal(trained[0]["output"], trained[1]["output"])
 
 
-def test_training_when_a_worker_process_dies_ends_and_says_so(examples, server):
-    def kill_one(_):
-        os.kill(multiprocessing.active_children()[0].pid, signal.SIGKILL)
+@pytest.mark.parametrize(("number", "error"), [(signal.SIGKILL, ChildProcessError), (signal.SIGINT, KeyboardInterrupt)])
+def test_training_when_a_worker_dies_or_on_ctrl_c_ends_and_leaves_no_process(examples, server, number, error):
+    seen = []
 
-    with pytest.raises(BrokenProcessPool):
-        Training(examples, SETTINGS, server).run(num_pairs=10**9, on_step=kill_one)
-    assert multiprocessing.active_children() == []
+    def strike(_):
+        if not seen:
+            seen.extend(processes())
+            os.kill(seen[1][0] if number == signal.SIGKILL else os.getpid(), number)
+
+    with pytest.raises(error):
+        Training(examples, SETTINGS, server).run(num_pairs=10**9, on_step=strike)
+    template, workers = seen
+    assert (len(workers), living(template)) == (3, [])
+
+
+def test_training_by_processes_counts_their_stale_gradients(examples, server):
+    def stop_at_the_first(progress):
+        if progress.stale:
+            training.group.close(for_all=True)
+
+    training = Training(examples, Settings(workers=2, required=1, dim=8, batch_size=128, straggler=0.01), server)
+    assert training.run(seconds=30, on_step=stop_at_the_first).stale > 0
 
 
 def test_training_by_processes_ends_in_time_though_one_sleeps(examples, server):

@@ -1,4 +1,4 @@
-"""`gradquorum demo --ray`: the word vectors, trained by tasks."""
+"""`gradquorum demo --ray`: the word vectors, trained by actors."""
 
 import contextlib
 import sys
@@ -22,7 +22,7 @@ pytestmark = [
 SETTINGS = Settings(workers=3, required=3, dim=8, batch_size=128)
 
 
-def test_training_by_tasks_gives_the_bits_that_training_by_threads_gives(ray_cluster, tmp_path):
+def test_training_by_actors_gives_the_bits_that_training_by_threads_gives(ray_cluster, tmp_path):
     examples = Examples.from_corpus(Corpus.from_text(TEXT), seed=0)
     trained = []
 

@@ -2,11 +2,8 @@
 
 import errno
 import logging
-import multiprocessing
-import multiprocessing.queues
 import signal
 import threading
-import time
 
 import pytest
 
@@ -14,6 +11,7 @@ import gradquorum as gq
 from gradquorum.cli import bench, main
 from gradquorum.cli.app import gradquorum
 from gradquorum.cli.demo import model
+from tests.cli.support import templates
 from tests.support import TEXT
 
 BENCH = ["bench", "--ids", "8", "--dim", "2", "--seconds", "60"]
@@ -32,7 +30,7 @@ def assert_one_line(capfd, status, words="gradquorum: out of memory"):
     assert (status, err.count("\n")) == (1, 1), err
     assert words in err
     assert "fewer workers" in err
-    assert multiprocessing.active_children() == []
+    assert templates() == []
 
 
 @pytest.mark.parametrize(
@@ -87,16 +85,24 @@ class Killed:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("worker", [TooLargeToReceive, Killed])
-def test_worker_process_without_memory_ends_the_command_in_one_line(worker, monkeypatch, capfd):
+@pytest.mark.parametrize(
+    ("worker", "words"),
+    [(TooLargeToReceive, "gradquorum: out of memory"), (Killed, "a worker process died, perhaps out of memory")],
+)
+def test_worker_process_without_memory_ends_the_command_in_one_line(worker, words, monkeypatch, capfd):
     monkeypatch.setattr(bench, "_Sender", lambda *_: worker())
-    assert_one_line(capfd, main([*BENCH, "--processes", "1"]), "a worker process died, perhaps out of memory")
+    assert_one_line(capfd, main([*BENCH, "--processes", "1"]), words)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(30)
-def test_pool_whose_own_thread_cannot_start_ends_the_command_in_one_line(monkeypatch, capfd):
-    monkeypatch.setattr(multiprocessing.queues.Queue, "_start_thread", raising(NO_THREAD))
+def test_thread_that_watches_the_processes_and_cannot_start_ends_the_command_in_one_line(monkeypatch, capfd):
+    start = threading.Thread.start
+
+    def start_unless_executor(thread):
+        (raising(NO_THREAD) if thread.name.startswith("ThreadPoolExecutor") else start)(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", start_unless_executor)
     assert_one_line(capfd, main([*BENCH, "--processes", "1"]))
 
 
@@ -114,15 +120,6 @@ def test_server_without_a_thread_for_a_worker_ends_the_command_in_one_line(monke
 @pytest.mark.slow
 @pytest.mark.timeout(30)
 def test_last_worker_process_that_dies_before_it_joins_ends_the_command(monkeypatch, capfd):
-    start, started = multiprocessing.process.BaseProcess.start, []
-
-    def start_and_kill_the_second(process):
-        if started:
-            time.sleep(0.2)  # the pool's watching thread has listed the first process by now
-        start(process)
-        started.append(process)
-        if len(started) == 2:
-            process.kill()
-
-    monkeypatch.setattr(multiprocessing.process.BaseProcess, "start", start_and_kill_the_second)
+    sender = bench._Sender
+    monkeypatch.setattr(bench, "_Sender", lambda name, *rest: Killed() if name else sender(name, *rest))
     assert_one_line(capfd, main([*BENCH, "--processes", "2"]), "a worker process died")

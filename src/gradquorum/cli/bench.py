@@ -68,14 +68,14 @@ def bench(
         acc = gq.SparseConditionalAccumulator(dtype, (table, dim), target=place or "local")
         senders = [_Sender(name, acc, (ids, dim), table) for name in range(number)]
         ends = []
-        with launch_workers(senders, place, acc, seconds) as futures:
+        with launch_workers(senders, place, acc, seconds) as seconds_of_applies:
             start = time.perf_counter()
             for _ in acc.rounds(number):
                 ends.append(time.perf_counter())
     if not ends:
         raise click.ClickException(f"no round has ended in {seconds} s; give --seconds more, or --ids fewer")
     click.echo(f"{'':18}{'median':>12}{'99 %':>12}")
-    _print_times("a worker's apply", np.concatenate([future.result() for future in futures]))
+    _print_times("a worker's apply", np.concatenate(seconds_of_applies))
     _print_times("a round", np.diff([start, *ends]))
     rounds_per_second = len(ends) / (ends[-1] - start)
     gradients_per_second = rounds_per_second * number

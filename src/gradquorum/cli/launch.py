@@ -1,13 +1,12 @@
-"""Launching the workers of a command as threads, processes or Ray tasks."""
+"""Launching the workers of a command as threads, processes or Ray actors."""
 
 from __future__ import annotations
 
 import contextlib
 import importlib.util
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Executor, Future, ProcessPoolExecutor, ThreadPoolExecutor
-from multiprocessing import active_children
-from multiprocessing.context import SpawnContext, SpawnProcess
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from threading import Timer
 from typing import Any, Literal
 
@@ -16,6 +15,10 @@ import click
 import gradquorum as gq
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.cli.memory import CURE, brief_shortages, explain_shortage, on_thread_shortage
+from gradquorum.pool.actors import ActorCrew
+from gradquorum.pool.calls import call_each
+from gradquorum.pool.crew import worker_environment
+from gradquorum.pool.processes import ProcessCrew
 from gradquorum.targets.ray.local_cluster import local_cluster
 
 Place = gq.Server | Literal["ray"] | None
@@ -26,7 +29,7 @@ _OPTIONS = [
     click.option(
         "--processes", type=click.IntRange(1, 64), metavar="N", help="Use N worker processes instead of threads."
     ),
-    click.option("--ray", "on_ray", is_flag=True, help="Run the workers as tasks of a Ray cluster on this machine."),
+    click.option("--ray", "on_ray", is_flag=True, help="Run the workers as actors of a Ray cluster on this machine."),
 ]
 
 
@@ -72,14 +75,14 @@ def describe_workers(number: int, place: Place) -> str:
     """Describe the number and kind of workers."""
     if place is None:
         return f"{number} workers"
-    return f"{number} {'tasks on Ray' if place == 'ray' else 'worker processes'}"
+    return f"{number} {'actors on Ray' if place == 'ray' else 'worker processes'}"
 
 
 @contextlib.contextmanager
 def launch_workers(
     workers: Sequence[Callable[[], Any]], place: Place, accumulator: AbstractAccumulator[Any], seconds: float | None
-) -> Iterator[list[Future[Any]]]:
-    """Start the workers and yield their futures once all have joined; stop them at the end of the block.
+) -> Iterator[list[Any]]:
+    """Start the workers and wait until all have joined. After the block, the yielded list has their results.
 
     A worker begins by `accumulator.worker(name)`, and returns when the accumulator is closed. That happens at the end
     of the block, after so many seconds, and as soon as a worker fails or dies.
@@ -88,6 +91,7 @@ def launch_workers(
         Exception: whatever a worker failed with. All threads and processes have ended by then.
     """
     failures: list[BaseException] = []
+    results: list[Any] = []
 
     def close() -> None:
         accumulator.close(for_all=True)
@@ -98,19 +102,16 @@ def launch_workers(
             close()
 
     timer = Timer(seconds or 0.0, close)
-    with on_thread_shortage(fail), _executor(len(workers), place) as executor:
+    with on_thread_shortage(fail), _calls_for(workers, place) as calls, ThreadPoolExecutor(len(calls)) as executor:
         try:
-            futures = [executor.submit(worker) for worker in workers]
+            futures = [executor.submit(call) for call in calls]
             for future in futures:
                 future.add_done_callback(lambda done: fail(done.exception()))
-            # The pool's watching thread lists the processes when it is woken, perhaps before the last one has started:
-            # it would miss the death of that one. Now that all have started, this wakes it again.
-            executor.submit(bool)
             with contextlib.suppress(gq.CancelledError, gq.ClosedError):
                 accumulator.wait_for_workers(len(workers))
             if seconds is not None:
                 timer.start()
-            yield futures
+            yield results
         except gq.GradQuorumError:
             if not failures:  # else it follows from the first failure
                 raise
@@ -119,61 +120,20 @@ def launch_workers(
             close()
     if failures:
         raise failures[0]
-    for future in futures:
-        future.result()
-
-
-def _executor(number: int, place: Place) -> contextlib.AbstractContextManager[Executor]:
-    if place is None:
-        return ThreadPoolExecutor(number)
-    if place == "ray":
-        return _RayExecutor()
-    return _process_pool(number)
+    results += [future.result() for future in futures] if place is None else futures[0].result()
 
 
 @contextlib.contextmanager
-def _process_pool(number: int) -> Iterator[Executor]:
-    """Open a pool that leaves no process behind, even if its own threads could not start or have died."""
-    try:
-        with ProcessPoolExecutor(number, _WorkerContext()) as pool:
-            yield pool
-    finally:
-        for child in active_children():
-            if isinstance(child, _WorkerProcess):
-                child.kill()
-                child.join()
+def _calls_for(workers: Sequence[Callable[[], Any]], place: Place) -> Iterator[Sequence[Callable[[], Any]]]:
+    """Yield what the threads of this process are to call: the workers, or one call that runs them all elsewhere."""
+    if place is None:
+        yield workers
+        return
+    crew = ActorCrew({"num_cpus": 0}) if place == "ray" else ProcessCrew([__name__], worker_environment(1))
+    with contextlib.closing(crew):
+        yield [partial(call_each, crew, [partial(_with_brief_shortages, worker) for worker in workers])]
 
 
-class _WorkerProcess(SpawnProcess):
-    """A process of the pool. If it cannot receive its task, it ends quietly, and the chief reports the cause."""
-
-    def run(self) -> None:
-        try:
-            with brief_shortages():
-                super().run()
-        except (gq.ClosedError, gq.UnavailableError):  # another worker has failed, or the server has no thread for it
-            raise SystemExit(1) from None
-        except Exception as error:
-            if explain_shortage(error) is None:
-                raise
-            raise SystemExit(1) from None
-
-
-class _WorkerContext(SpawnContext):
-    Process = _WorkerProcess
-
-
-class _RayExecutor(Executor):
-    """Runs each call as a task."""
-
-    def submit(self, call: Callable[..., Any], /, *arguments: Any, **options: Any) -> Future[Any]:
-        """Start a task and return a future of its result."""
-        import ray
-
-        future: Future[Any] = ray.remote(_call).options(num_cpus=0).remote(call, arguments, options).future()
-        return future
-
-
-def _call(call: Callable[..., Any], arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
-    """Run a call inside a Ray task."""
-    return call(*arguments, **options)
+def _with_brief_shortages(worker: Callable[[], Any]) -> Any:
+    with brief_shortages():
+        return worker()

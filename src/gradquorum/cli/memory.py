@@ -8,7 +8,6 @@ import logging
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import BrokenExecutor
 from typing import Any
 
 CURE = "free some memory, raise the limits (ulimit -v, ulimit -u), or ask for fewer workers or smaller sizes"
@@ -19,7 +18,6 @@ _SYMPTOMS = (
     "Cannot allocate memory",
     "std::bad_alloc",
 )
-_RAY_DEATHS = {"OutOfMemoryError", "WorkerCrashedError"}  # by name, so as not to import Ray
 
 
 def explain_shortage(error: BaseException | None) -> str | None:
@@ -37,7 +35,7 @@ def explain_shortage(error: BaseException | None) -> str | None:
             or (isinstance(error, RuntimeError | ImportError) and any(words in detail for words in _SYMPTOMS))
         ):
             return f"out of memory{f' ({detail})' if detail else ''}; {CURE}"
-        if isinstance(error, BrokenExecutor) or type(error).__name__ in _RAY_DEATHS:
+        if isinstance(error, ChildProcessError) or type(error).__name__ == "OutOfMemoryError":  # the latter is Ray's
             return f"a worker process died, perhaps out of memory; {CURE}"
         error = error.__cause__ or error.__context__
     return None

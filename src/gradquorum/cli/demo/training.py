@@ -164,8 +164,8 @@ class Training:
     """Trains word vectors on `examples` with a chief and `settings.workers` workers.
 
     Without a server the workers are threads. With one they are processes: the group is the server's, and the tables
-    are in shared memory. The chief is in the server's process. With "ray" in its place the workers are tasks of a Ray
-    cluster on this machine, whose actors hold the group and the tables. The end of a `with` block frees the tables.
+    are in shared memory. The chief is in the server's process. With "ray" in its place the workers are actors of a Ray
+    cluster on this machine, where others hold the group and the tables. The end of a `with` block frees the tables.
 
     Both tables are members of one group, so a gradient counts for both or for neither.
 

@@ -1,0 +1,45 @@
+"""A crew whose workers make one call each, however long. Nothing is repeated, and nobody is replaced."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from gradquorum.pool.crew import AbstractCrew
+from gradquorum.pool.pickling import Packer, unpack
+from gradquorum.pool.worker import AbstractJob, Answer, Failure, Parcel, Request, Task
+
+_POLL_SECONDS = 1.0
+
+
+class _Caller(AbstractJob):
+    def run(self, task: Task) -> Answer:
+        [call] = unpack(task.batch)
+        return Answer(Packer().add(call(), "result").finish())
+
+
+def call_each(crew: AbstractCrew, calls: Sequence[Callable[[], Any]]) -> list[Any]:
+    """Start a worker for each call, and return their results. The caller closes the crew.
+
+    Raises:
+        ChildProcessError: a worker has died.
+        BaseException: the first thing that a call has raised. Either way, the other calls may still be running.
+    """
+    job, results = Parcel(Packer().add(_Caller(), "job").finish()), dict[int, Any]()
+
+    def listen() -> None:
+        for worker, answer in crew.receive(_POLL_SECONDS):
+            if answer is None:
+                raise ChildProcessError(f"worker {worker} has died")
+            if answer.failure is not None:
+                raise answer.failure.rebuild() if isinstance(answer.failure, Failure) else answer.failure
+            [results[worker]] = unpack(answer.result or b"")
+
+    for worker, call in enumerate(calls):
+        crew.start(worker)
+        crew.send(worker, Request(job, {}, Task((0, 0, worker), 0, 1.0, Packer().add(call, "call").finish())))
+        while crew.is_sending:  # a call may hold a whole data set: keep one copy at a time
+            listen()
+    while len(results) < len(calls):
+        listen()
+    return [results[worker] for worker in range(len(calls))]
