@@ -4,6 +4,8 @@ import os
 import subprocess
 import sys
 
+import cloudpickle
+
 from gradquorum.core.engine import engine_name
 from tests.support import TIMEOUT
 
@@ -21,6 +23,7 @@ def test_doctor_checks_what_is_there_and_says_what_fails(tmp_path):
         (tmp_path / f"{package}.py").write_text("raise ImportError('libsomething.so.1 is missing')")
     done, checks = doctor(tmp_path)
     assert checks["engine"][0] == checks["processes"][0] == "ok"
+    assert f"cloudpickle {cloudpickle.__version__}" in done.stdout.splitlines()[0]
     assert checks["engine"][1].startswith(engine_name)
     for package in ("jax", "tensorflow", "torch", "ray"):
         assert checks[package] == ["FAILED", "ImportError: libsomething.so.1 is missing"]

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib
+import importlib.metadata
 import importlib.util
 import os
 import platform
@@ -17,7 +19,10 @@ from click.exceptions import Exit
 
 import gradquorum as gq
 from gradquorum.core.engine import available_engines
+from gradquorum.pool.calls import call_each
+from gradquorum.pool.processes import ProcessCrew
 
+_DEPENDENCIES = ("ml_dtypes", "msgspec", "cloudpickle")
 _EXTRAS = {
     "metrics": ("prometheus_client", "gradquorum.metrics"),
     "torch": ("torch", "gradquorum.torch"),
@@ -30,11 +35,12 @@ _EXTRAS = {
 
 @click.command(short_help="Check that this installation works.")
 def doctor() -> None:
-    """Check the engine, the server, and the extras that are installed. A bug report should have what this prints.
+    """Check the engine, the server, a worker and the installed extras. A bug report should have what this prints.
 
     The exit status is 1 if something does not work. An extra that is not installed is no fault.
     """
-    click.echo(f"gradquorum {gq.__version__}, NumPy {np.__version__}, Python {platform.python_version()}")
+    versions = ", ".join(f"{name} {importlib.metadata.version(name)}" for name in _DEPENDENCIES)
+    click.echo(f"gradquorum {gq.__version__}, NumPy {np.__version__}, {versions}, Python {platform.python_version()}")
     click.echo(platform.platform())
     checks: dict[str, Callable[[], str]] = {"engine": _check_engine, "processes": _check_processes}
     for extra, (package, module) in _EXTRAS.items():
@@ -77,7 +83,9 @@ def _check_processes() -> str:
     with gq.Server() as server:
         if _merge(gq.engine_name, server.address) != _merge(gq.engine_name):  # by name: no warning that it is slow
             raise RuntimeError("a server gives another result")
-    return "a server answers, and shares memory"
+    with contextlib.closing(ProcessCrew()) as crew:
+        call_each(crew, [os.getpid])
+    return "a server answers and shares memory, and a worker starts"
 
 
 def _check_extra(package: str, module: str) -> str:
