@@ -157,11 +157,13 @@ test-newest: $(NEWEST)/.group-test ## the tests of Ctrl-C and races on Python 3.
 test-all: test test-slow test-frameworks test-ray guard ## those four and guard: every test on each of its targets
 	@echo "make test-all: everything passed."
 
-soak: $(ALL_INSTALLED) guard ## every case on every target and engine, with the long loops; before a release
+soak: $(ALL_INSTALLED) $(SANITIZED)/.group-test guard ## every case on every target and engine, with the long loops; before a release
 	$(call check_engine,$(ALL)/bin/python)
 	$(ALL)/bin/python $(PYTEST) --tier soak --require-all $(PLAIN_TESTS) $(PYTEST_ARGS)
 	$(ALL)/bin/python $(PYTEST) --tier soak --require-all $(FRAMEWORK_TESTS) $(PYTEST_ARGS)
 	$(ALL)/bin/python $(PYTEST) --tier soak --require-all $(RAY_TESTS) $(PYTEST_ARGS)
+	$(call check_engine,$(INSTRUMENTED))
+	$(INSTRUMENTED) $(PYTEST) $(SANITIZER_OPTIONS) $(NATIVE_TESTS) $(PYTEST_ARGS)
 	@echo "make soak: everything passed."
 
 lint: $(MAIN)/.group-lint ## ruff, mypy, and the layers of the imports
@@ -212,14 +214,24 @@ sanitize-cpp: $(MAIN)/.package
 # --capture=sys: a report is written to the descriptor itself, and must be seen.
 sanitize-python: $(SANITIZED)/.group-test
 	$(call check_engine,$(INSTRUMENTED))
-	$(INSTRUMENTED) $(PYTEST) --tier ci --capture=sys -o timeout=600 $(NATIVE_TESTS) $(PYTEST_ARGS)
+	$(INSTRUMENTED) $(PYTEST) $(SANITIZER_OPTIONS) $(DATA_TESTS) $(PYTEST_ARGS)
 
-# The tests that hand the extension their data: all sizes and layouts, from many threads, from shared memory and from damaged files.
+SANITIZER_OPTIONS := --tier ci --capture=sys -o timeout=600 -m "not reference and not frameworks and not ray" \
+                     --ignore=tests/fuzz/test_libfuzzer.py -k "not at_length and not nonsense_10_000 and not idle_clients"
+# $(1): a folder of tests. $(2): its files, without test_ and .py.
+test_files = $(patsubst %,tests/$(1)/test_%.py,$(2))
+
+# The tests that hand the extension new kinds of data: sizes and layouts, from many threads, from shared memory, from damaged
+# files and from fuzzers.
+DATA_TESTS := $(addprefix tests/,core fuzz stress tables install/test_native_*.py) \
+              $(addprefix --ignore=,$(call test_files,core,many_workers stats) $(call test_files,tables,folder training)) \
+              $(call test_files,contract,apply_checks cases_inputs cases_values checkpoint_consistency checkpoint_files \
+                conversions dense guards lending parameters round_contents staleness_weighted weights) \
+              $(call test_files,targets/process,checkpoint_files memory misbehaving_clients)
+# For `make soak`: those, and the tests that hand it the same kinds of data in other orders and at other moments.
 NATIVE_TESTS := $(addprefix tests/,contract core fuzz parity property race stress tables install/test_native_*.py) \
-                $(addprefix tests/targets/process/test_,$(addsuffix .py,apply_order budgets checkpoint_files checkpoints closing \
-                  dead_clients memory misbehaving_clients)) \
-                --ignore=tests/fuzz/test_libfuzzer.py -k "not at_length and not nonsense_10_000 and not idle_clients" \
-                -m "not reference and not frameworks and not ray"
+                $(call test_files,targets/process,apply_order budgets checkpoint_files checkpoints closing dead_clients memory \
+                  misbehaving_clients)
 
 INSTRUMENTED = LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so) $$($(CXX) -print-file-name=libstdc++.so)" \
 	ASAN_OPTIONS=detect_leaks=0:allocator_may_return_null=1 UBSAN_OPTIONS=print_stacktrace=1 PYTHONMALLOC=malloc $(SANITIZED)/bin/python
