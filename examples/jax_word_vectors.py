@@ -1,61 +1,56 @@
-"""Word vectors in JAX: skip-grams with negative samples, four micro-batches for each step of Adam, all in one `jit`.
+"""Word vectors in JAX, on a pool of workers: skip-grams with negative samples.
 
-python examples/jax_word_vectors.py
+    python examples/jax_word_vectors.py
+
+The jitted function sees only the rows of a batch. Their shapes never change, so each worker compiles it once.
 """
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 
-import gradquorum.jax as gqj
+import gradquorum as gq
 
-TOPICS, WORDS_OF_TOPIC, DIM, BATCH, NEGATIVES, MICRO_BATCHES, STEPS = 5, 20, 16, 64, 5, 4, 100
+TOPICS, WORDS_OF_TOPIC, DIM, BATCH, NEGATIVES, WORKERS = 5, 20, 16, 64, 5, 2
 WORDS = TOPICS * WORDS_OF_TOPIC
 
 
-def sample(rng: np.random.Generator) -> tuple[np.ndarray, np.ndarray]:
+def sample(rng):
     """Return words [BATCH], and for each one word of its topic, then random words: [BATCH, 1 + NEGATIVES]."""
     topics = rng.integers(TOPICS, size=BATCH)
     words, near = topics + TOPICS * rng.integers(WORDS_OF_TOPIC, size=(2, BATCH))
-    return words, np.column_stack([near, rng.integers(WORDS, size=(BATCH, NEGATIVES))])
+    return {"words": words, "contexts": np.column_stack([near, rng.integers(WORDS, size=(BATCH, NEGATIVES))])}
 
 
-def loss(words: jax.Array, contexts: jax.Array) -> jax.Array:
+def loss(rows):
     """Return the loss of word vectors [BATCH, DIM] given their contexts' [BATCH, 1 + NEGATIVES, DIM]."""
-    scores = jnp.einsum("bd,bcd->bc", words, contexts)
+    scores = jnp.einsum("bd,bcd->bc", rows["words"], rows["contexts"])
     return -(jax.nn.log_sigmoid(scores[:, 0]) + jax.nn.log_sigmoid(-scores[:, 1:]).sum(1)).mean()
 
 
-def main() -> None:
-    rng = np.random.default_rng(1)
-    tables = {name: jnp.asarray(rng.normal(0, 0.1, (WORDS, DIM)), jnp.float32) for name in ("words", "contexts")}
-    tx = gqj.MultiSteps(optax.adam(0.05), MICRO_BATCHES, size=WORDS)
-    state = tx.init(tables)
-
-    @jax.jit
-    def step(tables, state, words, contexts):
-        # Differentiate by the rows that were looked up, not by the tables: then no gradient is as large as a table.
-        got, (of_words, of_contexts) = jax.value_and_grad(loss, (0, 1))(
-            tables["words"][words], tables["contexts"][contexts]
-        )
-        grads = {
-            "words": gqj.as_bcoo(words, of_words, WORDS),
-            "contexts": gqj.as_bcoo(contexts.ravel(), of_contexts.reshape(-1, DIM), WORDS),
-        }
-        updates, state = tx.update(grads, state, tables)
-        return gqj.apply_updates(tables, updates), state, got
-
-    losses = []
-    for _ in range(STEPS * MICRO_BATCHES):
-        tables, state, got = step(tables, state, *sample(rng))
-        losses.append(float(got))
-    vectors = np.array(tables["words"])
-    vectors /= np.linalg.norm(vectors, axis=1, keepdims=True)
-    nearest = (vectors @ vectors.T - 2 * np.eye(WORDS)).argmax(1)
-    same = (nearest % TOPICS == np.arange(WORDS) % TOPICS).mean()
-    print(f"{int(state.gradient_step)} steps; the nearest word is of the same topic for {same:.0%} of the words")
+gradient_by_rows = jax.jit(jax.grad(loss))  # not by the tables: then no gradient is as large as a table
 
 
-if __name__ == "__main__":
-    main()
+def gradient_of(ids):
+    """Runs in a worker."""
+    grads = gradient_by_rows(dict(params.lookup(ids)))
+    return {name: (ids[name].ravel(), np.asarray(grads[name]).reshape(-1, DIM)) for name in ids}
+
+
+rng = np.random.default_rng(1)
+batches = (sample(rng) for _ in range(400))
+table = gq.SparseSpec("float32", (WORDS, DIM), "MEAN_BY_COUNT")
+
+with gq.Server() as server:
+    group = server.group({"words": table, "contexts": table}, order="worker", max_per_worker=1)
+    params = gq.Parameters(group, gq.optim.SparseAdam(0.05), init=gq.init.Normal(0, 0.1))
+    with gq.WorkerPool(group, WORKERS, batches_per_step=4) as pool:
+        # Each call of `apply` sends a new copy of the function, which JAX compiles anew: make few, long calls.
+        for step in pool.apply(gradient_of, batches):
+            params.update(step.num_batches)
+    vectors = params.export("words")
+
+vectors /= np.linalg.norm(vectors, axis=1, keepdims=True)
+nearest = (vectors @ vectors.T - 2 * np.eye(WORDS)).argmax(1)
+same = (nearest % TOPICS == np.arange(WORDS) % TOPICS).mean()
+print(f"{pool.step} steps; the nearest word is of the same topic for {same:.0%} of the words")

@@ -1,4 +1,4 @@
-"""Processes that get RANK and WORLD_SIZE from their environment, as from torchrun; rank 0 hosts and updates.
+"""`SyncReplicas` for processes that another program starts, such as torchrun; rank 0 hosts and updates.
 
     torchrun --nproc-per-node 4 examples/torchrun_style.py DIRECTORY
 
@@ -29,27 +29,29 @@ def host(directory: Path, num_workers: int) -> None:
     """Run rank 0: host the round, keep the parameters, and wait for all but one worker in each step."""
     handle = directory / "handle"
     handle.unlink(missing_ok=True)  # left by a run that was killed
-    with gq.Server(directory / "server") as server:  # the path is its address, so the others can find it
-        group = server.group({"table": gq.SparseSpec("float32", (ROWS, DIM))}, "table")
+    with gq.Server(directory / "server") as server:
+        members = {"table": gq.SparseSpec("float32", (ROWS, DIM))}
+        group = server.group(members, expected_workers=num_workers, max_per_worker=1)
         params = gq.Parameters(group, gq.optim.SGD(0.5))
-        (directory / "handle.part").write_bytes(pickle.dumps(params))
+        sync = gq.SyncReplicas(group, max(num_workers - 1, 1), num_workers=num_workers, update=params)
+        (directory / "handle.part").write_bytes(pickle.dumps((params, sync)))
         (directory / "handle.part").rename(handle)  # so that nobody sees half a file
         try:
-            group.wait_for_workers(num_workers, timeout=SECONDS)  # one that starts too late would find no server
-            for _ in range(STEPS):
-                params.update(max(num_workers - 1, 1), timeout=SECONDS)  # also publishes the next step
+            with sync:
+                group.wait_for_workers(num_workers, timeout=SECONDS)  # one that starts too late would find no server
+                sync.run(STEPS, timeout=SECONDS)
         finally:
             handle.unlink()
     print(f"{STEPS} steps; mean distance to the optimum: {np.abs(params.export('table') - 1).mean():.3f}")
 
 
-def find(directory: Path, rank: int) -> tuple[gq.Parameters, gq.AccumulatorGroup]:
-    """Return rank 0's parameters and round, once they are there."""
+def find(directory: Path, rank: int) -> tuple[gq.Parameters, gq.SyncReplicas]:
+    """Return rank 0's parameters and training, once they are there."""
     until = time.monotonic() + SECONDS
     while True:
         # Unpickling can run any code. This file is safe: only our own user can write to the directory.
         try:
-            return pickle.loads((directory / "handle").read_bytes()), gq.attach("table", directory / "server")
+            return pickle.loads((directory / "handle").read_bytes())
         except (FileNotFoundError, gq.UnavailableError) as error:  # not there yet, or left by a run that was killed
             if time.monotonic() >= until:
                 raise SystemExit(f"rank {rank}: no rank 0 in {directory} after {SECONDS} s: {error}") from None
@@ -57,16 +59,13 @@ def find(directory: Path, rank: int) -> tuple[gq.Parameters, gq.AccumulatorGroup
 
 
 def work(directory: Path, rank: int) -> None:
-    """Run any other rank: offer gradients of half the squared distance to 1, until the server is closed."""
-    params, group = find(directory, rank)
+    """Run any other rank: offer gradients of half the squared distance to 1, until the training is closed."""
+    params, sync = find(directory, rank)
     rng = np.random.default_rng(rank)
-    with contextlib.suppress(gq.CancelledError, gq.ClosedError):  # not UnavailableError: then rank 0 has died
-        worker = group.worker(rank)
-        while True:
-            worker.begin()
+    with contextlib.suppress(gq.ClosedError), sync.worker(rank - 1) as worker:  # the server may close during a lookup
+        for _ in worker:
             ids = rng.integers(ROWS, size=64)
-            receipt = worker.apply({"table": (ids, params.lookup({"table": ids})["table"] - 1)})
-            group.wait_published(receipt.step + bool(receipt))
+            worker.apply({"table": (ids, params.lookup({"table": ids})["table"] - 1)})
 
 
 def main() -> None:

@@ -4,6 +4,7 @@ import doctest
 import functools
 import os
 import re
+import signal
 import subprocess
 import sys
 import textwrap
@@ -26,23 +27,43 @@ def run(*command, **environment):
     )
 
 
-def output_of(process):
+def output_of(process, status=0):
     try:
         output, errors = process.communicate(timeout=TIMEOUT)
     finally:
         process.kill()
-    assert process.returncode == 0, errors
+    assert process.returncode == status, errors
     return output
 
 
+KILLED_IN_THE_THIRD_SAVE = """
+import os, runpy, signal, sys, torch
+
+def save(state, path, real=torch.save):
+    real(state, path)
+    if state["scheduler"]["last_epoch"] == 3:
+        os.truncate(path, 100)
+        signal.raise_signal(signal.SIGKILL)
+
+torch.save = save
+del sys.argv[0]
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+
+
 @pytest.mark.timeout(300)
-def test_torch_micro_batches():
-    pytest.importorskip("torch")
-    found = re.fullmatch(
-        r"80 steps; loss (\S+) at first, (\S+) at last\n", output_of(run(ROOT / "examples" / "torch_micro_batches.py"))
-    )
-    assert found
-    assert float(found[2]) < float(found[1]) / 4
+@pytest.mark.skipif(sys.platform != "linux", reason="the process target is for Linux")
+def test_torch_recommender_learns_and_ends_with_the_same_bits_after_a_kill(tmp_path):
+    torch = pytest.importorskip("torch")
+    example = ROOT / "examples" / "torch_recommender.py"
+    whole = output_of(run(example, tmp_path / "whole")).splitlines()
+    assert len(whole) == 6
+    assert float(whole[-1].rpartition("validation ")[2]) < 0.2  # it is 2 before training
+
+    output_of(run("-c", KILLED_IN_THE_THIRD_SAVE, example, tmp_path / "resumed"), -signal.SIGKILL)
+    assert output_of(run(example, tmp_path / "resumed")).splitlines() == whole[2:]
+    expected, got = (torch.load(tmp_path / name)["model"] for name in ("whole", "resumed"))
+    torch.testing.assert_close(got, expected, rtol=0, atol=0)
 
 
 @pytest.mark.timeout(300)
@@ -118,23 +139,6 @@ def test_update_with_clipping_and_a_scheduler_of_the_page_on_training():
 
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(sys.platform != "linux", reason="the process target is for Linux")
-def test_torch_quorum(tmp_path):
-    pytest.importorskip("torch")
-    example = ROOT / "examples" / "torch_quorum.py"
-    processes = [run(example, tmp_path, RANK=str(rank), WORLD_SIZE="4") for rank in (3, 1, 0, 2)]  # whichever is first
-    try:
-        outputs = [output_of(process) for process in processes]
-    finally:
-        for process in processes:
-            process.kill()
-    found = re.fullmatch(r"100 steps; mean distance to the optimum: (\d\.\d+)\n", outputs.pop(2))
-    assert found
-    assert float(found[1]) < 0.3  # it is 1 before training
-    assert outputs == [""] * 3
-
-
-@pytest.mark.timeout(300)
-@pytest.mark.skipif(sys.platform != "linux", reason="the process target is for Linux")
 def test_torch_dlrm():
     pytest.importorskip("torch")
     output = output_of(run(ROOT / "examples" / "torch_dlrm.py", OMP_NUM_THREADS="1"))
@@ -173,10 +177,13 @@ def test_torch_dlrm_is_a_program_for_one_process_with_fifteen_lines_changed(caps
 
 
 @pytest.mark.timeout(300)
-def test_jax_word_vectors():
+@pytest.mark.skipif(sys.platform != "linux", reason="the process target is for Linux")
+def test_jax_word_vectors_learns_and_compiles_once_in_each_worker(tmp_path):
     pytest.importorskip("jax")
-    pytest.importorskip("optax")
-    output = output_of(run(ROOT / "examples" / "jax_word_vectors.py"))
+    code = (ROOT / "examples" / "jax_word_vectors.py").read_text(encoding="utf-8")
+    (tmp_path / "program.py").write_text(code.replace("    scores =", '    print("traced")\n    scores ='))
+    *traces, output = output_of(run(tmp_path / "program.py")).splitlines(keepends=True)
+    assert traces in (["traced\n"], ["traced\n"] * 2)
     found = re.fullmatch(r"100 steps; the nearest word is of the same topic for (\d+)% of the words\n", output)
     assert found
     assert int(found[1]) > 80  # one in five by chance

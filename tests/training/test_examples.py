@@ -11,23 +11,20 @@ from tests.resuming import program_of, steps_after_kill
 from tests.support import STRICT_PYTHON
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "matrix_factorisation.py"
-FORMS = [[], ["--processes"]] if sys.platform == "linux" else [[]]
 
 
-@pytest.mark.parametrize("form", FORMS, ids=lambda form: " ".join(form) or "threads")
 @pytest.mark.slow
-def test_matrix_factorisation_goes_on_when_a_worker_is_gone_half_way(form):
-    done = subprocess.run([*STRICT_PYTHON, str(EXAMPLE), *form], capture_output=True, text=True, timeout=100)
-    assert done.returncode == 0
-    if done.stderr:  # it looks once a second
-        assert re.fullmatch("run: 3 of 4 workers are left, .*\n", done.stderr)
-    found = re.findall(r"^(.*): error (\d+\.\d+), (\d) workers$", done.stdout, re.MULTILINE)
-    assert [text for text, _, _ in found] == ["at first", "half-way, without the last worker", "at the end"]
-    assert (found[0][2], found[2][2]) == ("4", "3")  # half-way the server may not have noticed yet
-    first, half, last = (float(error) for _, error, _ in found)
-    assert first > 2
-    assert half < first / 2
-    assert last < min(half, 0.5)
+@pytest.mark.skipif(sys.platform != "linux", reason="servers need Linux")
+def test_matrix_factorisation_learns_the_same_on_any_number_of_workers():
+    one, four = (
+        subprocess.run([*STRICT_PYTHON, EXAMPLE, *arguments], capture_output=True, text=True, timeout=100)
+        for arguments in (["1"], [])
+    )
+    assert (four.returncode, four.stderr) == (0, "")
+    assert one.stdout == four.stdout
+    errors = [float(error) for error in re.findall(r"^epoch \d: error (\S+)$", four.stdout, re.MULTILINE)]
+    assert len(errors) == 10
+    assert errors[-1] < 0.2 < errors[0]  # the noise is 0.1
 
 
 @pytest.mark.slow

@@ -22,13 +22,6 @@ def check(output, errors):
     assert float(found[1]) < 0.2  # it is 1 before training
 
 
-def test_multiprocessing_workers():
-    command = [*STRICT_PYTHON, str(EXAMPLES / "multiprocessing_workers.py")]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=100)
-    assert done.returncode == 0, done.stderr
-    check(done.stdout, done.stderr)
-
-
 TORCHRUN_STYLE = [*STRICT_PYTHON, str(EXAMPLES / "torchrun_style.py")]
 
 
