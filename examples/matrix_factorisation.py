@@ -11,7 +11,7 @@ import numpy as np
 
 import gradquorum as gq
 
-USERS, ITEMS, DIM, BATCH, EPOCHS = 300, 200, 4, 256, 10
+USERS, ITEMS, DIM, BATCH, EPOCHS = 300, 200, 4, 256, 5
 
 
 def load_ratings():

@@ -23,7 +23,7 @@ def test_matrix_factorisation_learns_the_same_on_any_number_of_workers():
     assert (four.returncode, four.stderr) == (0, "")
     assert one.stdout == four.stdout
     errors = [float(error) for error in re.findall(r"^epoch \d: error (\S+)$", four.stdout, re.MULTILINE)]
-    assert len(errors) == 10
+    assert len(errors) == 5
     assert errors[-1] < 0.2 < errors[0]  # the noise is 0.1
 
 
