@@ -4,6 +4,7 @@ import errno
 import logging
 import signal
 import threading
+import types
 
 import pytest
 
@@ -11,6 +12,7 @@ import gradquorum as gq
 from gradquorum.cli import bench, main
 from gradquorum.cli.app import gradquorum
 from gradquorum.cli.demo import model
+from gradquorum.pool import processes, template
 from tests.cli.support import templates
 from tests.support import TEXT
 
@@ -92,6 +94,12 @@ class Killed:
 def test_worker_process_without_memory_ends_the_command_in_one_line(worker, words, monkeypatch, capfd):
     monkeypatch.setattr(bench, "_Sender", lambda *_: worker())
     assert_one_line(capfd, main([*BENCH, "--processes", "1"]), words)
+
+
+@pytest.mark.slow
+def test_worker_process_without_room_for_its_message_ends_the_command_in_one_line(monkeypatch, capfd):
+    monkeypatch.setattr(processes, "LENGTH", types.SimpleNamespace(size=8, pack=lambda _: template.LENGTH.pack(2**62)))
+    assert_one_line(capfd, main([*BENCH, "--processes", "1"]), "a worker process died, perhaps out of memory")
 
 
 @pytest.mark.slow

@@ -87,7 +87,7 @@ def _be_worker(connection: socket.socket) -> NoReturn:
         connection.set_inheritable(False)
         os.register_at_fork(after_in_child=connection.close)  # a child that outlives us must not hide our death
         worker = Worker()
-        with contextlib.suppress(ConnectionError):
+        with contextlib.suppress(ConnectionError, MemoryError):  # the chief reports the death
             while True:
                 place, request = decode(_read(connection, LENGTH.unpack(_read(connection, LENGTH.size))[0]))
                 if place is not None:
