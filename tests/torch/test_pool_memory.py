@@ -1,7 +1,9 @@
 """With sparse gradients, a pool's memory grows neither with the table nor with the number of steps."""
 
 import os
+import platform
 import re
+import resource
 import sys
 from pathlib import Path
 
@@ -33,9 +35,18 @@ def loss_of(model, ids):
 
 
 @pytest.fixture(scope="module")
-def train():
+def workers():
+    """One pool for all tests, each of which puts its own table into the model."""
+    cloudpickle.register_pickle_by_value(sys.modules[__name__])  # so that the worker need not import pytest
+    with gq.torch.WorkerPool(model := torch.nn.Module(), 1, batches_per_step=2) as pool:
+        yield model, pool
+    cloudpickle.unregister_pickle_by_value(sys.modules[__name__])
+
+
+@pytest.fixture
+def train(workers):
     """Return a function that trains a new table, and returns the bytes of the worker and the chief at each step."""
-    model = torch.nn.Module()
+    model, pool = workers
 
     def train(num_rows, num_steps):
         model.table = torch.nn.Embedding.from_pretrained(torch.ones(num_rows, DIM), freeze=False, sparse=True)
@@ -47,10 +58,22 @@ def train():
             sizes.append({"worker": own, "chief": resident("Anon"), "shared": shared + resident("Shmem")})
         return sizes
 
-    cloudpickle.register_pickle_by_value(sys.modules[__name__])  # so that the worker need not import pytest
-    with gq.torch.WorkerPool(model, 1, batches_per_step=2) as pool:
-        yield train
-    cloudpickle.unregister_pickle_by_value(sys.modules[__name__])
+    return train
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="other allocators have other settings")
+def test_memory_that_a_batch_frees_expect_the_next_to_use_it_without_page_faults(workers):
+    def count_faults(model, batch):
+        before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+        activations = [bytearray(MIB) for _ in range(16)]
+        return model.table.weight.sum(), (resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before) / len(
+            activations
+        )
+
+    model, pool = workers
+    model.table = torch.nn.Embedding(1, 1)
+    faults_per_mib = [step.outputs[0] for step in pool.backward(count_faults, range(10), timeout=TIMEOUT)]
+    assert max(faults_per_mib[2:]) < 32  # of 256 pages
 
 
 def test_memory_of_a_worker_when_the_table_has_64_mib_more_expect_the_same(train):

@@ -9,6 +9,8 @@ from gradquorum.pool.worker import Answer, Request, Worker
 
 Events = list[tuple[int, Answer | None]]
 """Workers, each with its answer, or with None if it has died."""
+_ALLOCATOR = {"MALLOC_MMAP_THRESHOLD_": str(32 << 20), "MALLOC_TRIM_THRESHOLD_": str(256 << 20)}
+"""Has glibc keep what a batch frees. By default it gives that back, and the next batch pays a fault for each page."""
 
 
 class AbstractCrew(ABC):
@@ -65,7 +67,8 @@ class InlineCrew(AbstractCrew):
 
 
 def worker_environment(num_threads: int) -> dict[str, str]:
-    """Return the variables that each worker needs before it starts, so that all of them compute the same bits."""
+    """Return the variables that each worker needs before it starts. With them, all compute the same bits."""
     hash_seed = os.environ.get("PYTHONHASHSEED", "")
     threads = dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"), str(num_threads))
-    return {"PYTHONHASHSEED": hash_seed if hash_seed.isdecimal() else "0", **threads}
+    allocator = {name: os.environ.get(name, value) for name, value in _ALLOCATOR.items()}
+    return {"PYTHONHASHSEED": hash_seed if hash_seed.isdecimal() else "0", **threads, **allocator}
