@@ -20,6 +20,7 @@ from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.system.threads import Daemon, KeyLocks
+from gradquorum.targets.interface import PRIVATE
 from gradquorum.targets.ray.client.calls import Caller, future_of, raise_unless_lost
 from gradquorum.targets.ray.client.in_flight import InFlight
 from gradquorum.targets.ray.cluster import (
@@ -27,6 +28,7 @@ from gradquorum.targets.ray.cluster import (
     actor_id,
     actor_name,
     find_actor,
+    runtime_context,
     shut_down_error,
     without_init,
 )
@@ -85,13 +87,17 @@ def find_coordinator(shared_name: str) -> Any:
 def make_coordinator(shared_name: str, spec: RoundSpec, target: Any) -> Any:
     """Return the coordinator of that name, creating it if necessary. It creates its own shards."""
     import ray
+    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
     from gradquorum.targets.ray.coordinator.actor import Coordinator  # most processes only attach
 
     actor_class: Any = ray.remote(Coordinator)
     if not ray.is_initialized():
         raise shut_down_error()
-    return actor_class.options(**actor_name(shared_name), **ACTOR_OPTIONS).remote(shared_name, spec, target)
+    options = {**actor_name(shared_name), **ACTOR_OPTIONS}
+    if shared_name.startswith(PRIVATE):  # beside its maker, so that it does not die with the node of a worker
+        options["scheduling_strategy"] = NodeAffinitySchedulingStrategy(runtime_context().get_node_id(), soft=True)
+    return actor_class.options(**options).remote(shared_name, spec, target)
 
 
 def timeouts(timeout: float | None) -> Iterator[float | None]:
@@ -121,6 +127,12 @@ def stamp_seen(shared_name: str) -> Stamp:
     """Return the latest stamp that this process has seen of a round."""
     client = _clients.get(shared_name)
     return (0, 0) if client is None else client.stamp
+
+
+def see_stamp(shared_name: str, stamp: Stamp) -> None:
+    """Make this process's lookups wait for an update of a round that it has a handle of."""
+    client = _clients[shared_name]
+    client.stamp = max(client.stamp, stamp)
 
 
 @functools.cache

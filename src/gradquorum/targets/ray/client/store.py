@@ -43,6 +43,7 @@ from gradquorum.targets.ray.client.reader import Placement, ShardReader
 from gradquorum.targets.ray.client.session import Client, release_later
 from gradquorum.targets.ray.client.take import Taker
 from gradquorum.targets.ray.cluster import actor_id, shard_name
+from gradquorum.targets.ray.protocol.messages import Published
 from gradquorum.targets.ray.protocol.parameters import Layout, MemberStep, TableStatus, Version
 from gradquorum.targets.ray.protocol.sharding import dense_shard
 from gradquorum.targets.ray.tables import ShardTables
@@ -144,6 +145,8 @@ class ShardStore(AbstractStore):
         self._unreported: dict[str, int] = {}
         """The step of the last rollback, by the kinds of call that have not been told of it yet."""
         self._is_closed, self.num_loads = False, 0
+        self._promised_step: int | None = None
+        """That of an update which nobody has waited for. It is lost if the coordinator dies before it is on its way."""
         self._history = folders.History.new()
         self._finalizer = weakref.finalize(self, release_later, self._maker)
         self._finalizer.atexit = False
@@ -166,6 +169,9 @@ class ShardStore(AbstractStore):
                 status = self._ask_coordinator(coordinator.pause_updates, number)
                 if status is not None and status.version is not None:  # another maker may have filled the tables
                     self._history = status.history
+                    promised, self._promised_step = self._promised_step, None
+                    if promised is not None and status.version.step < promised:
+                        raise UnavailableError("the coordinator has died, and the last update with it")
                 yield status
             finally:
                 self._ask_coordinator(coordinator.resume_updates, number)
@@ -263,7 +269,7 @@ class ShardStore(AbstractStore):
 
     def _commit(self, step: int, *, is_drawn: bool) -> None:
         self._maker.ask(ShardTables.commit, Version(secrets.token_bytes(8), step, is_drawn), self._history)
-        self.reader.last_step = step
+        self.reader.last_step, self._promised_step = step, None
 
     def close(self) -> None:
         with contextlib.suppress(UnavailableError, ClosedError), self._paused():
@@ -287,20 +293,22 @@ class ShardStore(AbstractStore):
 
     def update(self, num_required: int, timeout: float | None) -> Update:
         optimizers, max_norm = self._settings.optimizers, self._settings.max_norm
-        return self._update(functools.partial(self._taker.update, num_required, timeout, optimizers, max_norm))
+        update = functools.partial(self._taker.update, num_required, timeout, optimizers, max_norm)
+        record = self._recovering(update, "update")
+        self.reader.last_step = record.step + 1
+        return record
 
-    def update_members(self, num_gradients: int, steps: dict[str, MemberStep]) -> Update:
-        """Step some tables by a round that is complete, and drop the gradient of the others.
+    def update_members(self, num_gradients: int, steps: dict[str, MemberStep]) -> Published:
+        """Begin to step some tables by a round that is complete, and drop the gradient of the others.
+
+        Later calls of this process see the update, as do lookups of one that has been given the result's stamp.
 
         Raises:
             DeadlineExceededError: the round does not hold so many gradients.
         """
-        return self._update(functools.partial(self._taker.update_members, num_gradients, steps))
-
-    def _update(self, update: Callable[[], Update]) -> Update:
-        record = self._recovering(update, "update")
-        self.reader.last_step = record.step + 1
-        return record
+        published = self._recovering(functools.partial(self._taker.update_members, num_gradients, steps), "update")
+        self.reader.last_step = self._promised_step = published.step
+        return published
 
     def norms(self, num_gradients: int, order: float) -> dict[str, float]:
         """Return the p-norm of each member that is in a complete round, which stays. Raises like `update_members`."""

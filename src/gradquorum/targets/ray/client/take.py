@@ -22,7 +22,7 @@ from gradquorum.core.system.threads import Daemon
 from gradquorum.tables.optimizers import RowOptimizer, is_custom
 from gradquorum.targets.futures import LongWait, TakeFuture, log_waiting, outcome_of, try_to_resolve
 from gradquorum.targets.ray.client.session import Client, timeouts
-from gradquorum.targets.ray.protocol.messages import Detached, Void
+from gradquorum.targets.ray.protocol.messages import Detached, Published, Void
 from gradquorum.targets.ray.protocol.parameters import MemberStep, RatesWanted, UpdateRequest
 from gradquorum.targets.ray.protocol.sharding import dense_shard, join_results, owned_copy
 from gradquorum.targets.store import Update
@@ -121,18 +121,21 @@ class Taker:
 
         steps = None if any(callable(optimizer.lr) for optimizer in optimizers.values()) else steps_at(0)
         request = UpdateRequest(num_required, timeout, max_norm, steps, None, any(map(is_custom, optimizers.values())))
-        return self._update(request, steps_at)
+        return cast(Update, self._update(request, steps_at))
 
-    def update_members(self, num_gradients: int, steps: dict[str, MemberStep]) -> Update:
-        """Have the shards apply a round that is complete to some members, and drop the rest of it."""
-        return self._update(UpdateRequest(num_gradients, 0.0, None, steps, None), lambda _: steps)
+    def update_members(self, num_gradients: int, steps: dict[str, MemberStep]) -> Published:
+        """Send the shards a complete round for some members, and drop the rest of it. Lookups wait for the update."""
+        answer = self._update(UpdateRequest(num_gradients, 0.0, None, steps, None, waits=False), lambda _: steps)
+        published = answer if type(answer) is Published else Published(answer.step + 1, self._client.stamp)
+        self._client.stamp = max(self._client.stamp, published.stamp)
+        return published
 
     def norms(self, num_gradients: int, order: float) -> dict[str, float]:
         """Return the p-norm of each member that is in a complete round, which stays open."""
         norms: dict[str, float] = self._client.ask(self._client.coordinator.norms, self._number, num_gradients, order)
         return norms
 
-    def _update(self, request: UpdateRequest, steps_at: Callable[[int], dict[str, MemberStep]]) -> Update:
+    def _update(self, request: UpdateRequest, steps_at: Callable[[int], dict[str, MemberStep]]) -> Update | Published:
         self.reclaim()
         client, left, take = self._client, timeouts(request.timeout), self._client.new_number()
 
@@ -153,7 +156,7 @@ class Taker:
                 elif answer is None:  # its round was from before a load
                     take = client.new_number()
                 else:
-                    return cast(Update, answer)
+                    return cast(Update | Published, answer)
                 continue  # as in `take`
         except BaseException:
             if is_waiting:

@@ -17,7 +17,7 @@ from gradquorum.core.values.norms import Norm, p_norm
 from gradquorum.targets.ray.coordinator.recovery import Recovery
 from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.coordinator.take import TakeQueue
-from gradquorum.targets.ray.protocol.messages import Detached, Failure, Plan, TakeKey, Void
+from gradquorum.targets.ray.protocol.messages import Detached, Failure, Plan, Published, TakeKey, Void
 from gradquorum.targets.ray.protocol.parameters import (
     MemberStep,
     Order,
@@ -43,12 +43,14 @@ class UpdateHandler:
         self._turn = asyncio.Lock()
         """Held by an update until all shards have made it, and from `pause` to `resume`."""
         self._paused_by: tuple[bytes, int] | None = None
+        self._under_way: set[asyncio.Future[Any]] = set()
+        """Updates whose chief does not wait for them."""
 
     # Updates
 
     async def update(
         self, session: Session, handle: Handle, number: int, request: UpdateRequest
-    ) -> Update | RatesWanted | Void | None:
+    ) -> Update | Published | RatesWanted | Void | None:
         """Wait for a round, and have the shards apply it. After None the chief begins again with another number."""
         recovery, incarnation, key = self._recovery, self._recovery.incarnation, (session.token, number)
         last = self._binding.status.last_update
@@ -67,10 +69,29 @@ class UpdateHandler:
             return detached
         if request.members is None or request.step not in (None, detached.step):
             return RatesWanted(detached.step)
-        async with self._turn:
-            if incarnation != recovery.incarnation:
-                return recovery.void()
-            return await self._apply(session, number, detached, request.members, request)
+        steps = request.members
+
+        async def apply(sent: asyncio.Future[Published] | None) -> Update | Void | None:
+            async with self._turn:
+                if incarnation != recovery.incarnation:
+                    return recovery.void()
+                return await self._apply(session, number, detached, steps, request, sent)
+
+        if request.waits:
+            return await apply(None)
+        sent: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        made: asyncio.Future[Any] = asyncio.ensure_future(apply(sent))
+        self._under_way.add(made)
+        made.add_done_callback(self._forget)
+        await asyncio.wait([made, sent], return_when=asyncio.FIRST_COMPLETED)
+        answer: Update | Published | Void | None = (made if made.done() else sent).result()
+        return answer
+
+    def _forget(self, made: asyncio.Future[Any]) -> None:
+        """Drop an update that has ended. If it has failed, the tables are lost, and the next call says so."""
+        self._under_way.discard(made)
+        if not made.cancelled():
+            made.exception()
 
     async def norms(self, handle: Handle, num_required: int, order: float) -> dict[str, float] | Void:
         """Return the p-norm of each member of the open round, which must be complete, and stays open."""
@@ -98,7 +119,13 @@ class UpdateHandler:
         return round_.step != self._whole().step and round_.oldest_serial == round_.serial
 
     async def _apply(
-        self, session: Session, number: int, detached: Detached, steps: dict[str, MemberStep], request: UpdateRequest
+        self,
+        session: Session,
+        number: int,
+        detached: Detached,
+        steps: dict[str, MemberStep],
+        request: UpdateRequest,
+        sent: asyncio.Future[Published] | None,
     ) -> Update | Void | None:
         recovery, key = self._recovery, (session.token, number)
         self._whole()
@@ -121,7 +148,7 @@ class UpdateHandler:
             return None
         del batch  # so that the order frees its rows, too
         record = Update(detached.step, detached.num_gradients, detached.workers)
-        is_made = await self._order(detached.step + 1, plans, steps, (key, record))
+        is_made = await self._order(detached.step + 1, plans, steps, (key, record), sent)
         return record if is_made else recovery.void()
 
     def _check_shapes(self, plans: tuple[Plan, ...]) -> None:
@@ -136,6 +163,7 @@ class UpdateHandler:
         plans: tuple[Plan, ...],
         members: dict[str, MemberStep],
         update: tuple[TakeKey, Update] | None = None,
+        sent: asyncio.Future[Published] | None = None,
     ) -> bool:
         """Send the shards an update and publish its step at once; return False if the incarnation ends meanwhile."""
         recovery, binding, committed = self._recovery, self._binding, self._recovery.committed
@@ -147,6 +175,8 @@ class UpdateHandler:
             committed.capture(recovery.host, recovery.keeper)
             recorded, deliveries = committed.record()
         order = Order(binding.stamp, step, plans, members, update, recorded)
+        if sent is not None:  # its waiter runs at the next `await`, which is after the calls below are made
+            sent.set_result(Published(step, binding.stamp))
         try:
             with recovery.updating() as freed:
                 if await self._ask_shards(lambda i, shard: shard.update.remote(order, freed.get(i, []))) is None:

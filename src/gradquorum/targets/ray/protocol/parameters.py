@@ -67,6 +67,8 @@ class UpdateRequest(NamedTuple):
     """The step for which they hold; None for any."""
     is_custom: bool = False
     """Whether an optimizer is the user's own. Then the shards try its step before the round is delivered."""
+    waits: bool = True
+    """If not, the answer may be `Published`, and come as soon as the shards have been sent their orders."""
 
 
 class RatesWanted(NamedTuple):
