@@ -4,26 +4,31 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Hashable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.pool.crew import AbstractCrew, Events
-from gradquorum.pool.worker import Answer, Parcel, Request, Task, Worker
+from gradquorum.pool.pickling import decode, encode
+from gradquorum.pool.worker import Parcel, Request, Worker
 from gradquorum.targets.ray.cluster import connected_ray, connection, shut_down_error
 
 _SMALL_BYTES = 100_000
-"""A larger parcel goes into Ray's object store, which sends it to each node once."""
+"""A larger parcel goes into Ray's object store, which sends it to each node once. So does any larger argument."""
+_MAX_PIECES = 8
+"""A task has only one reader. Up to so many small arguments cost less than one object in the store."""
 
 
 class _Actor:
     def __init__(self) -> None:
         self._worker = Worker()
 
-    def handle(self, task: Task | None, keys: list[Hashable], job: bytes | None, *contents: bytes) -> Answer:
+    def handle(self, num_pieces: int, *contents: bytes) -> bytes:
         """Put a request together again. Ray has replaced references by their objects."""
-        parcels = {key: Parcel(content) for key, content in zip(keys, contents, strict=True)}
-        return self._worker.handle_remotely(Request(None if job is None else Parcel(job), parcels, task))
+        task, has_job, keys = decode(b"".join(contents[:num_pieces]))
+        parcels = [Parcel(content) for content in contents[num_pieces:]]
+        job = parcels.pop() if has_job else None
+        return encode(self._worker.handle_remotely(Request(job, dict(zip(keys, parcels, strict=True)), task)))
 
 
 class ActorCrew(AbstractCrew):
@@ -62,8 +67,11 @@ class ActorCrew(AbstractCrew):
 
     def send(self, worker: int, request: Request) -> None:
         self._check()
-        job, contents = request.job and self._shared(request.job), map(self._shared, request.parcels.values())
-        self._calls[self._actors[worker].handle.remote(request.task, list(request.parcels), job, *contents)] = worker
+        head = encode((request.task, request.job is not None, list(request.parcels)))
+        size = _SMALL_BYTES if len(head) <= _MAX_PIECES * _SMALL_BYTES else len(head)
+        pieces = [head[start : start + size] for start in range(0, len(head), size)]
+        contents = [self._shared(parcel) for parcel in (*request.parcels.values(), request.job) if parcel is not None]
+        self._calls[self._actors[worker].handle.remote(len(pieces), *pieces, *contents)] = worker
 
     def _shared(self, parcel: Parcel) -> Any:
         if parcel.reference is None and len(parcel.content) > _SMALL_BYTES:
@@ -79,7 +87,7 @@ class ActorCrew(AbstractCrew):
         for call in self._ray.wait(list(self._calls), timeout=timeout)[0]:
             worker = self._calls.pop(call)
             try:
-                events.append((worker, self._ray.get(call)))
+                events.append((worker, decode(self._ray.get(call))))
             except self._ray.exceptions.RayError as error:
                 self._endings[worker] = " ".join(str(error).split())[:500]
                 events.append((worker, None))
