@@ -137,14 +137,14 @@ def fetch(replica: torch.nn.Module, ids: Mapping[Any, Any] | Iterable[tuple[Any,
     check_model(replica)
     dense = _find_dense(replica)
     weights = [one for one in replica.parameters() if TableWeight in type(one).__mro__]
-    params = dense.params if dense is not None else weights[0].current_params() if weights else None
+    params = dense.params if dense is not None else weights[0].params if weights else None
     weights = [weight for weight in weights if weight.params is params]
     wanted = _group_ids(ids, weights, is_replica=dense is not None)
     asked = dict.fromkeys(dense.weights if dense else ()) | {member: one.distinct for member, one in wanted.items()}
     if params is None or not asked:
         yield
         return
-    rows = params.lookup(asked)
+    rows = weights[0].read(asked) if weights else params.lookup(asked)
     try:
         if dense is not None:
             dense.refresh(rows)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -13,6 +14,7 @@ from gradquorum.api.internal import tables_of
 from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables.settings import TableSpec, check_ids, check_member
+from gradquorum.tables.view import Rows
 from gradquorum.torch.member_weight import NEED_NO_NUMBERS, MemberWeight, find, lost_write, name_of, written_by
 
 DTYPES = {np.dtype("float32"): torch.float32, np.dtype("float64"): torch.float64}
@@ -90,9 +92,9 @@ class TableWeight(MemberWeight):
         self.params, self.member, self.table, self.fetched = params, member, table, None
         return self
 
-    def current_params(self) -> Parameters:
-        """Return `params` for a lookup."""
-        return self.params
+    def read(self, ids: Mapping[str, Any]) -> Rows:
+        """Look rows up in `params`."""
+        return self.params.lookup(ids)
 
     def check_ids(self, ids: Any) -> NDArray[np.int64]:
         """Return a private copy of ids of any shape, all of which are rows of the table."""
@@ -117,7 +119,7 @@ class TableWeight(MemberWeight):
             places = known.searchsorted(ids.distinct)
             if np.array_equal(known.take(places, mode="clip"), ids.distinct):
                 return ids, fetched[1].take(places, axis=0)
-        return ids, self.current_params().lookup({self.member: ids.distinct})[self.member]
+        return ids, self.read({self.member: ids.distinct})[self.member]
 
     @classmethod
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:

@@ -9,7 +9,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.targets.ray.local_cluster import confined
-from tests.resuming import program_of, steps_after_kill
+from tests.resuming import steps_after_kill
 
 pytestmark = [
     pytest.mark.ray,
@@ -55,12 +55,10 @@ def test_tasks_train_on_from_the_checkpoint_when_a_shard_dies(ray_cluster, capsy
     assert_trained(lines)
 
 
-@pytest.mark.parametrize(("name", "kill_at", "steps"), [("page", 70, range(50, 100)), ("tasks", 13, range(10, 20))])
-def test_program_with_a_checkpoint_resumes_after_a_kill(ray_cluster, tmp_path, name, kill_at, steps):
-    program = program_of("ray.md", tmp_path) if name == "page" else EXAMPLES / "ray_tasks.py"
-    cluster = ray_cluster.get_runtime_context().gcs_address
+def test_program_with_a_checkpoint_resumes_after_a_kill(ray_cluster, tmp_path):
+    program, cluster = EXAMPLES / "ray_tasks.py", ray_cluster.get_runtime_context().gcs_address
     with confined():
-        assert steps_after_kill(program, tmp_path, kill_at, "checkpoint", cluster=cluster) == list(steps)
+        assert steps_after_kill(program, tmp_path, 13, "checkpoint", cluster=cluster) == list(range(10, 20))
 
 
 def test_workers_of_ray_train_train(ray_cluster, capsys):

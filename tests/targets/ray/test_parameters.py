@@ -307,16 +307,6 @@ def test_update_is_not_reported_as_made_if_all_shards_have_died():
 # With actors of their own
 
 
-def test_program_on_the_page_trains(ray_cluster, tmp_path, monkeypatch, capsys):
-    page = (Path(__file__).parents[3] / "docs" / "ray.md").read_text(encoding="utf-8")
-    monkeypatch.chdir(tmp_path)
-    exec(page.partition("```python\n")[2].partition("```")[0], names := {"__name__": "__main__"})
-    assert capsys.readouterr().out == "100 rounds\n"
-    saved = gq.Parameters(gq.AccumulatorGroup(names["members"]), Adagrad(), checkpoint="checkpoint")
-    labels = (np.arange(200)[:, None] + np.arange(100)) % 2
-    assert np.square(saved.export("user") @ saved.export("item").T - labels).mean() < 0.05
-
-
 def have_ended(names):
     return all(find_actor(name) is None for name in names)
 

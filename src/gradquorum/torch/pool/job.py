@@ -113,14 +113,15 @@ class Job(AbstractJob):
         gradients = {name: one.grad for name, one in parameters.items() if one.grad is not None}
         for name in gradients:
             parameters[name].grad = None
-        self._link.offer(gradients, task)
+        note = self._link.offer(gradients, task)
         gradients = {name: one.coalesce() if one.is_sparse else one for name, one in gradients.items()}
         changes = self._state.changes()
         kept = {key: _without_graph(change) for key, change in changes.items()} if task.slot == 0 else {}
         packer = Packer(self._known, stays_here=self._is_inline)
         packer.add(kept, "the state that loss_of has left on the model", as_state)
         return Answer(
-            packer.add((loss.item(), output, gradients), "the output of loss_of", by_value).finish(), list(changes)
+            packer.add((loss.item(), output, gradients, note), "the output of loss_of", by_value).finish(),
+            list(changes),
         )
 
     def _identities(self) -> dict[str, tuple[Any, ...]]:

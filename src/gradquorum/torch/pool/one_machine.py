@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Hashable, Iterator, Mapping
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -100,8 +100,8 @@ class SharedPlacement(AbstractPlacement):
     def begin(self) -> int:
         return 0 if self._group is None else self._group.global_step
 
-    def collect(self, num_batches: int) -> Mapping[str, Any]:
-        return {} if self._group is None else take_grad(self._group, num_batches, timeout=0)
+    def collect(self, notes: Sequence[Any]) -> Mapping[str, Any]:
+        return {} if self._group is None else take_grad(self._group, len(notes), timeout=0)
 
     def abort(self) -> None:
         if self._group is not None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from abc import ABC, abstractmethod
-from collections.abc import Hashable, Mapping
+from collections.abc import Hashable, Mapping, Sequence
 from typing import Any
 
 from gradquorum.api.parameters import Parameters
@@ -27,15 +27,21 @@ class AbstractLink(ABC):
         """
 
     @abstractmethod
-    def offer(self, gradients: dict[str, Any], task: Task) -> None:
-        """Offer to the round, and remove, those gradients that it takes. The others go to the chief in the answer."""
+    def offer(self, gradients: dict[str, Any], task: Task) -> Any:
+        """Offer to the round, and remove, those gradients that it takes. The others go to the chief in the answer.
+
+        Returns:
+            A note for `AbstractPlacement.collect`.
+        """
 
 
 class AbstractPlacement(ABC):
     """The chief's side. Parameters are always those of ``dict(model.named_parameters())``."""
 
-    parameters: Parameters | None = None
-    """What `WorkerPool.parameters` returns."""
+    @property
+    def parameters(self) -> Parameters | None:
+        """What `WorkerPool.parameters` returns."""
+        return None
 
     @abstractmethod
     def prepare(self, parameters: Mapping[str, Any]) -> Hashable:
@@ -65,14 +71,14 @@ class AbstractPlacement(ABC):
         return {}
 
     @abstractmethod
-    def collect(self, num_batches: int) -> Mapping[str, Any]:
-        """End a step whose round is complete, and return the sums that are for the chief's `.grad`, by parameter."""
+    def collect(self, notes: Sequence[Any]) -> Mapping[str, Any]:
+        """End a step, given the note of each batch, and return the round's sums for the chief's `.grad`, by name."""
 
     @abstractmethod
     def abort(self) -> None:
         """End a step such that none of its gradients will ever count."""
 
-    def gathered(self) -> contextlib.AbstractContextManager[None]:
+    def gathered(self, meta: bool) -> contextlib.AbstractContextManager[None]:
         """Return what `WorkerPool.gathered` does."""
         return contextlib.nullcontext()
 

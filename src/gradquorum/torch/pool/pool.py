@@ -12,6 +12,7 @@ from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.pool.loop import AbstractPool, Chief, Steps
 from gradquorum.torch.parameters import check_model
+from gradquorum.torch.pool.on_ray import RayPlacement
 from gradquorum.torch.pool.one_machine import SharedPlacement
 from gradquorum.torch.pool.placement import AbstractPlacement
 from gradquorum.torch.pool.work import Backward, BackwardStep, parts_of
@@ -67,7 +68,9 @@ class WorkerPool(AbstractPool):
         check_model(model)
         self._chief = Chief(num_workers, batches_per_step, seed, threads_per_worker)
         self._model, self._advised = model, set[str]()
-        self._placement: AbstractPlacement = _place(model, target, optimizer)
+        self._placement: AbstractPlacement = (
+            SharedPlacement(model) if target is None else RayPlacement(parts_of(model).root, target, optimizer, seed)
+        )
         with contextlib.ExitStack() as undo:
             undo.callback(self._placement.close)
             self._chief.start(["gradquorum.torch.pool.job"], target is not None, worker_options)
@@ -116,12 +119,16 @@ class WorkerPool(AbstractPool):
 
         return self._chief.loop(make_work, batches, weight, prefetch, timeout)
 
-    def gathered(self) -> contextlib.AbstractContextManager[None]:
+    def gathered(self, *, meta: bool = True) -> contextlib.AbstractContextManager[None]:
         """Return a ``with`` block in which model and optimizer are ordinary ones, with all their numbers.
 
         On Ray the tables come from the shards, and go back with any changes at its end. On one machine it does nothing.
+
+        Args:
+            meta: False leaves the tables that were made on ``meta`` on the shards. A `state_dict` then has none of
+                their numbers; save those with `parameters`.
         """
-        return self._placement.gathered()
+        return self._placement.gathered(meta)
 
     @property
     def parameters(self) -> Parameters | None:
@@ -132,9 +139,3 @@ class WorkerPool(AbstractPool):
         """End the workers, and make the model an ordinary one again. Twice does nothing."""
         if self._chief.close():
             self._placement.close()
-
-
-def _place(model: Any, target: Any, optimizer: Any) -> AbstractPlacement:
-    if target is not None:
-        raise InvalidArgumentError(f"target: expected None, got {target!r}")
-    return SharedPlacement(model)

@@ -150,8 +150,8 @@ class Backward(AbstractWork[BackwardStep]):
 
     def finish(self, number: int, results: list[bytes], weights: list[float]) -> BackwardStep:
         changes, answers = zip(*(unpack(result, self._known) for result in results), strict=True)
-        losses, outputs, gradients = zip(*answers, strict=True)
-        sums = _summed([self._placement.collect(len(results)), *gradients])
+        losses, outputs, gradients, notes = zip(*answers, strict=True)
+        sums = _summed([self._placement.collect(notes), *gradients])
         for key in self._with_graph:  # the first batch began with None, and unless it says otherwise has left that
             self._state.set(key, None)
         for key, (value, is_in_place) in changes[0].items():

@@ -1,0 +1,100 @@
+"""PyTorch's optimizers as row optimizers, and their state as the columns of a table."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.tables.optimizers import SGD, Adagrad, RowOptimizer, RowWiseAdagrad, SparseAdam
+
+_KINDS = {kind.kind: kind for kind in (SGD, Adagrad, SparseAdam, RowWiseAdagrad)}
+_LACKING = ("momentum", "lr_decay", "maximize", "differentiable")
+"""Options that the shards do not have."""
+_COUPLED = (SGD, Adagrad)
+"""In PyTorch their weight decay is a part of the gradient, and so moves all rows."""
+STAYS = "with sparse=False the embedding stays in the chief"
+
+
+def check_optimizers(optimizer: Any) -> list[Any]:
+    """Return the optimizers that a pool was given."""
+    optimizers = [] if optimizer is None else list(optimizer) if isinstance(optimizer, (list, tuple)) else [optimizer]
+    if not all(isinstance(one, torch.optim.Optimizer) for one in optimizers):
+        raise InvalidArgumentError(f"optimizer: expected one of PyTorch, or a list of them, got {optimizer!r}")
+    return list(dict.fromkeys(optimizers))
+
+
+def group_of(optimizer: Any, weight: Any) -> dict[str, Any] | None:
+    """Return the parameter group that has a weight."""
+    return next((group for group in optimizer.param_groups if any(one is weight for one in group["params"])), None)
+
+
+def row_optimizer(name: str, optimizer: Any, group: Mapping[str, Any]) -> RowOptimizer:
+    """Return what does on the shards what an optimizer would do to a table of this group now.
+
+    Raises:
+        InvalidArgumentError: there is none.
+    """
+    title, modules = type(optimizer).__name__, (torch.optim, sys.modules.get("gradquorum.torch.optim"))
+    if title not in _KINDS or all(type(optimizer) is not getattr(module, title, None) for module in modules):
+        raise InvalidArgumentError(
+            f"optimizer: {name}: expected SGD, Adagrad, SparseAdam or RowWiseAdagrad of torch.optim or gq.torch.optim "
+            f"for a table on the shards, got {type(optimizer).__module__}.{title}; give the table one of its own, and "
+            f"the pool a list of both; {STAYS}"
+        )
+    kind = _KINDS[title]
+    for option in (*_LACKING, "weight_decay") if kind in _COUPLED else _LACKING:
+        if group.get(option):
+            raise InvalidArgumentError(
+                f"optimizer: {name}: expected no {option} for a table on the shards, got {group[option]!r}; give the "
+                f"table a parameter group without it; {STAYS}"
+            )
+    options = {option: group[option] for option in kind.__struct_fields__ if option in group}
+    if kind is Adagrad:  # PyTorch ignores the group's
+        options["initial_accumulator_value"] = optimizer.defaults["initial_accumulator_value"]
+    numbers: dict[str, Any] = {
+        option: tuple(map(float, value)) if option == "betas" else float(value) for option, value in options.items()
+    }
+    return kind(**numbers)
+
+
+def columns_of(name: str, weight: Any, state: Mapping[str, Any], rule: RowOptimizer) -> dict[str, NDArray[Any]]:
+    """Return the numbers of a weight and of its optimizer's state as matrices on their own memory.
+
+    Raises:
+        InvalidArgumentError: the state does not fit the weight.
+    """
+    rows = weight.detach().numpy()
+    shape = rows.shape[:1] if rule.is_rowwise else rows.shape
+    columns = {"rows": rows}
+    for column in rule.state_names:
+        first = np.broadcast_to(np.array(rule.initial_state, rows.dtype), shape)
+        values = state[column].detach().numpy() if column in state else first
+        if values.shape != shape:
+            raise InvalidArgumentError(
+                f"optimizer: {name}: expected a state of shape {list(shape)}, got {list(values.shape)}"
+            )
+        columns[column] = values[:, None] if rule.is_rowwise else values
+    return columns
+
+
+def num_updates_of(state: Mapping[str, Any]) -> int:
+    """Return the steps that a state has counted. One that does not count them has seen at least one."""
+    return int(state.get("step", bool(state)))
+
+
+def state_of(columns: Mapping[str, NDArray[Any]], num_updates: int, rule: RowOptimizer) -> dict[str, Any]:
+    """Return the state that PyTorch's optimizer would have for a table, on the memory of its columns."""
+    state = {
+        name: torch.from_numpy(columns[name][:, 0] if rule.is_rowwise else columns[name]) for name in rule.state_names
+    }
+    if isinstance(rule, Adagrad):
+        return {"step": torch.tensor(float(num_updates), device="cpu"), **state}
+    if not num_updates:
+        return {}
+    return {"step": num_updates, **state} if isinstance(rule, SparseAdam) else state
