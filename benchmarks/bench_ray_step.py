@@ -1,4 +1,4 @@
-"""The towers' step with `gq.Parameters` on Ray beside one bare actor, and the memory of each process."""
+"""The towers' step on Ray with a pool, `SyncReplicas` and one bare actor, and the memory of each process."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 from benchmarks import scaling
 from benchmarks.bench_step import output_of
-from benchmarks.ray_step.blocks import BARE, LARGE, SMALL, Block, medians, name_of, phases_table, relative_times
+from benchmarks.ray_step.blocks import BARE, LARGE, POOL, SMALL, Block, medians, name_of, phases_table, relative_times
 from benchmarks.report import Figure, Options, Report, figures_tables, num_cores
 
 STRAGGLERS = "stragglers"
@@ -18,11 +18,11 @@ ARGUMENTS = {
     SMALL: ("--shards", "1", "2", "--batch=256"),
     STRAGGLERS: ("--stragglers",),
 }
-_BY_SHARDS = {name_of(2, 2, 1): "", name_of(2, 2, 2): ", two shards"}
+_BY_SHARDS = {POOL: ", pool", name_of(2, 2, 1): ", SyncReplicas", name_of(2, 2, 2): ", SyncReplicas, two shards"}
 ROWS = {
     LARGE: _BY_SHARDS,
     SMALL: _BY_SHARDS,
-    STRAGGLERS: {name_of(3, 3, 1): ", all three", name_of(2, 3, 1): ", two of three"},
+    STRAGGLERS: {name_of(3, 3, 1): ", SyncReplicas, all three", name_of(2, 3, 1): ", SyncReplicas, two of three"},
 }
 """For each comparison, the systems in the summary and the endings of their rows' names."""
 TABLE_SIZES = (1_000_000, 3_000_000)

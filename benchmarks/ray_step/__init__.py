@@ -1,1 +1,1 @@
-"""The towers' training step on Ray, with `gq.Parameters` and with one bare actor."""
+"""The towers' training step on Ray, with a pool, with `SyncReplicas` and with one bare actor."""

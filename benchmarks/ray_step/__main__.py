@@ -6,8 +6,9 @@ import argparse
 import contextlib
 import json
 
-from benchmarks.ray_step.blocks import BARE, name_of, phases_table
+from benchmarks.ray_step.blocks import BARE, POOL, name_of, phases_table
 from benchmarks.ray_step.chief import Chief
+from benchmarks.ray_step.pool import with_pool
 from benchmarks.step.models import Towers
 from benchmarks.step.setup import WARM_UP, Comparison
 from gradquorum.targets.ray.local_cluster import local_cluster
@@ -16,7 +17,7 @@ from gradquorum.targets.ray.local_cluster import local_cluster
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.ray_step", description=__doc__)
     parser.add_argument("--batch", type=int, default=Towers.BATCH_SIZE, help="of a worker; at most the default")
-    parser.add_argument("--shards", type=int, nargs="+", default=[1], help="a system of ours for each number")
+    parser.add_argument("--shards", type=int, nargs="*", default=[1], help="a `SyncReplicas` for each number")
     parser.add_argument(
         "--stragglers", action="store_true", help="three workers; one gradient in ten takes 100 ms longer"
     )
@@ -40,6 +41,8 @@ def main() -> None:
             print(json.dumps(chief.memory(given.shards[0])))
             return
         systems = {BARE: chief.with_bare()}
+        if not given.stragglers:  # their delays belong to numbered workers, which a pool does not have
+            systems[POOL] = with_pool(comparison, given.batch, stack)
         for num_shards in given.shards:
             for num_required in range(2, comparison.num_workers + 1):
                 name = name_of(num_required, comparison.num_workers, num_shards)

@@ -8,12 +8,12 @@ from typing import Any
 from benchmarks.measure import cell, digits
 from benchmarks.report import table
 
-BARE = "bare actor"
+BARE, POOL = "bare actor", "pool"
 LARGE, SMALL = "batches of 8,192", "batches of 256"
 
 Block = dict[str, Any]
-"""Means for a step: `step`, a worker's `phases` and the `cpu` of one process of each role, in seconds; `gradients`
-used; `bytes` in a gradient. Also the `losses` of all steps."""
+"""Means for a step: `step`, the `phases` of a worker or a pool's loop, and the `cpu` of one process of each role, in
+seconds; `gradients` used; `bytes` in a gradient. Also the `losses` of all steps."""
 
 
 def name_of(num_required: int, num_workers: int, num_shards: int) -> str:
@@ -43,4 +43,4 @@ def phases_table(systems: dict[str, list[Block]]) -> str:
         median = medians(blocks)
         parts = (", ".join(f"{part} {s * 1e3:.1f}" for part, s in median[key].items()) for key in ("phases", "cpu"))
         rows.append([name, digits(median["step"] * 1e3), cell(relative_times(blocks, systems[BARE])), *parts])
-    return table(["system", "ms a step", "time a gradient / bare", "a worker's phases, ms", "CPU a step, ms"], rows)
+    return table(["system", "ms a step", "time a gradient / bare", "phases, ms", "CPU a step, ms"], rows)

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from benchmarks import bench_ray_step, scaling
-from benchmarks.ray_step.blocks import BARE, LARGE, SMALL, name_of
+from benchmarks.ray_step.blocks import BARE, LARGE, POOL, SMALL, name_of
 from benchmarks.scaling import Cost, Load
 
 COSTS = {"worker": Cost(3e-4, 2e-9), "shard": Cost(5e-4, 1e-9), "coordinator": Cost(4e-4, 0), "chief": Cost(6e-4, 0)}
@@ -60,11 +60,12 @@ def test_model_takes_more_shards_only_for_more_bytes():
 
 
 @pytest.mark.frameworks
-def test_bare_actor_and_parameters_make_the_same_training():
+def test_bare_actor_pool_and_parameters_make_the_same_training():
     pytest.importorskip("ray")
     systems = bench_ray_step.compare("--rows=3000", "--batch=256", "--steps=1", "--blocks=1")
     (bare,), (ours,) = systems[BARE], systems[name_of(2, 2, 1)]
     assert bare["losses"][-1] < math.log(2) - 0.01
     np.testing.assert_allclose(ours["losses"], bare["losses"], atol=1e-4)
+    np.testing.assert_allclose(systems[POOL][0]["losses"], bare["losses"], atol=1e-4)
     assert ours["gradients"] == 2
     assert ours["cpu"].keys() == COSTS.keys()
