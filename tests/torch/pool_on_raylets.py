@@ -4,6 +4,7 @@
 """
 
 import hashlib
+import os
 import random
 import time
 
@@ -17,8 +18,13 @@ from gradquorum.ray import Target
 from gradquorum.targets.ray.local_cluster import confined
 from tests.targets.ray.chaos import FAST_HEALTH_CHECKS, patiently
 
+FIRST = {}
+"""What a worker saw in its first batch."""
+
 
 def loss_of(model, ids):
+    if FIRST.setdefault("raylet", os.getppid()) != os.getppid():
+        raise ConnectionError("what any call may raise in a worker that outlives its node for a moment")
     if random.SystemRandom().random() < 0.05:
         time.sleep(0.1)
     seen, drawn = model(torch.cat([ids, torch.randint(500, ids.shape)])).chunk(2)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import time
 from collections.abc import Mapping
 from typing import Any
@@ -21,14 +22,18 @@ _MAX_PIECES = 8
 
 class _Actor:
     def __init__(self) -> None:
-        self._worker = Worker()
+        self._worker, self._raylet = Worker(), os.getppid()
 
     def handle(self, num_pieces: int, *contents: bytes) -> bytes:
         """Put a request together again. Ray has replaced references by their objects."""
         task, has_job, keys = decode(b"".join(contents[:num_pieces]))
         parcels = [Parcel(content) for content in contents[num_pieces:]]
         job = parcels.pop() if has_job else None
-        return encode(self._worker.handle_remotely(Request(job, dict(zip(keys, parcels, strict=True)), task)))
+        answer = self._worker.handle_remotely(Request(job, dict(zip(keys, parcels, strict=True)), task))
+        if os.getppid() != self._raylet:
+            # Its node is dead, and Ray has not ended it yet. The errors that this causes must not end the loop.
+            os._exit(1)
+        return encode(answer)
 
 
 class ActorCrew(AbstractCrew):
