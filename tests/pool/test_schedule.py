@@ -71,6 +71,16 @@ def test_worker_hangs_only_once_others_have_done_its_batch():
     assert (schedule.hung(2000), schedule.hand_out(2000), schedule.stats()[0].restarts) == ([], [(0, None)], 1)
 
 
+def test_time_between_steps_does_not_make_a_worker_hang():
+    schedule = warmed_up(2)
+    schedule.begin(1, 0)
+    schedule.hand_out(0)
+    schedule.hand_out(3)
+    schedule.answered(1, 4)
+    schedule.excuse(100)
+    assert (schedule.hung(113), schedule.hung(114)) == ([], [0])
+
+
 def run_slot(schedule):
     """Answer preparations until a worker gets a slot, and return that worker."""
     while True:

@@ -56,6 +56,7 @@ class Dispatcher:
         self._job: Parcel | None = None
         self._is_settled = True
         """False after Ctrl-C, which may have cut a message in two."""
+        self._listened_at = monotonic()
         for worker in range(num_workers):
             crew.start(worker)
 
@@ -137,7 +138,9 @@ class Dispatcher:
 
     def _listen(self, seconds: float, plan: Plan | None, results: dict[int, bytes]) -> None:
         """Take in what happens within so many seconds. Without a plan, failures are of no step."""
+        self._schedule.excuse(monotonic() - self._listened_at)  # a long message gets on only while we listen
         errors, events = [], self.crew.receive(max(seconds, 0.0))
+        self._listened_at = monotonic()
         for worker, answer in events:
             error = self._bury(worker, plan) if answer is None else self._take_in(worker, answer, plan, results)
             errors += [] if error is None else [error]

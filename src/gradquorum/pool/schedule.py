@@ -155,6 +155,10 @@ class Schedule:
         """Return the workers that are to be replaced."""
         return [worker for worker, moment in self._hung_at.items() if moment <= now]
 
+    def excuse(self, seconds: float) -> None:
+        """Give all workers so much longer before they count as hung: for that time nobody has listened to them."""
+        self._hung_at = {worker: moment + seconds for worker, moment in self._hung_at.items()}
+
     def is_awaited(self, worker: int) -> bool:
         """Tell whether a worker's answer matters: it is for an open slot, or its preparation for the present job."""
         work = self._working[worker]
