@@ -323,6 +323,18 @@ def test_module_that_workers_cannot_import_is_named(pool, monkeypatch):
         next(pool.apply(module.gradient_of, [0]))
 
 
+def test_module_that_starts_a_pool_when_a_worker_imports_it_is_refused(pool, monkeypatch, tmp_path):
+    """Each worker of that pool would import it, too, without end."""
+    code = "def gradient_of(batch): return {}\n"
+    start = f"with gq.Server() as s: gq.WorkerPool(s.group({{'a': gq.DenseSpec('float32')}}, **{OPTIONS}), 1).close()"
+    (tmp_path / "trains_at_once.py").write_text(f"{code}import gradquorum as gq\n{start}")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setitem(sys.modules, "trains_at_once", module := types.ModuleType("trains_at_once"))
+    exec(code, vars(module))
+    with pytest.raises(gq.InvalidArgumentError, match=r"inside a worker of another.*__name__"):
+        next(pool.apply(module.gradient_of, [0]))
+
+
 def test_second_loop_while_one_is_open_is_refused(pool, group):
     for step in pool.apply(one_row, range(3)):
         with pytest.raises(gq.InvalidArgumentError, match="one loop of a pool at a time"):

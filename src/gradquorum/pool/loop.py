@@ -19,7 +19,7 @@ from gradquorum.pool.crew import AbstractCrew, InlineCrew, worker_environment
 from gradquorum.pool.dispatcher import Dispatcher, Plan
 from gradquorum.pool.processes import ProcessCrew
 from gradquorum.pool.schedule import PoolWorkerStats
-from gradquorum.pool.worker import Parcel, Task
+from gradquorum.pool.worker import Parcel, Task, Worker
 
 S = TypeVar("S")
 
@@ -147,6 +147,11 @@ class Chief:
     def __init__(self, num_workers: Any, batches_per_step: Any, seed: Any, threads_per_worker: Any) -> None:
         """Check the arguments that all pools have."""
         self._num_workers = check_count("num_workers", num_workers, 0)
+        if self._num_workers and Worker.owns_process:  # its workers would import the same module, without end
+            raise InvalidArgumentError(
+                "expected no pool inside a worker of another. If the worker has imported a module that trains when it "
+                'is imported, put that training under `if __name__ == "__main__":`, or into a function'
+            )
         given = max(self._num_workers, 1) if batches_per_step is None else batches_per_step
         self._batches_per_step = check_count("batches_per_step", given, or_none=True)
         self._seed = check_count("seed", seed, 0)

@@ -121,6 +121,9 @@ class AbstractJob(ABC):
 class Worker:
     """Runs the tasks of its latest job."""
 
+    owns_process = False
+    """Whether this process is a worker of another's pool."""
+
     def __init__(self) -> None:
         self._job: Any = None
 
@@ -138,6 +141,7 @@ class Worker:
 
     def handle_remotely(self, request: Request) -> Answer:
         """Do the same for a chief in another process."""
+        Worker.owns_process = True
         answer = self.handle(request)
         for stream in sys.stdout, sys.stderr:  # a worker ends by being killed
             with contextlib.suppress(Exception):
