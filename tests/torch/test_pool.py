@@ -186,6 +186,41 @@ def test_plain_data_on_the_model_is_followed_in_place(pool_for):
     assert history == [0, 3, 6]
 
 
+def test_item_that_is_replaced_in_a_long_container_is_followed(pool_for):
+    def loss_of(model, batch):
+        model.last[70] = batch
+        return model.weight.sum() * model.messages[70]
+
+    model = nn.Linear(1, 1)
+    model.messages, model.last = dict.fromkeys(range(1000), 1), [None] * 1000
+    for step in pool_for(model).backward(loss_of, range(9)):
+        assert (model.weight.grad.item(), model.last[70]) == (pytest.approx(step.number + 1), 3 * step.number)
+        model.messages[70] = step.number + 2
+
+
+@pytest.mark.filterwarnings("ignore:.*weight_norm` is deprecated")
+@pytest.mark.parametrize("normalize", [nn.utils.weight_norm, nn.utils.parametrizations.weight_norm], ids=["old", "new"])
+def test_recurrent_layer_with_computed_weights_follows_its_parameters(pool_for, normalize):
+    def gradients(make_loop):
+        torch.manual_seed(0)
+        model = normalize(nn.LSTM(1, 2).double(), "weight_hh_l0")
+        with torch.no_grad():
+            model(torch.ones(1, 1).double())
+        for _ in make_loop(model).backward(lambda model, ids: model(ids.double()[:, None])[0].sum(), BATCHES):
+            torch.optim.SGD(model.parameters(), 0.1).step()
+        return [parameter.grad for parameter in model.parameters()]
+
+    torch.testing.assert_close(gradients(pool_for), gradients(lambda model: PlainLoop(model, 3)), rtol=1e-9, atol=1e-11)
+
+
+@pytest.mark.parametrize("value", [np.nan, np.inf])
+def test_gradient_that_is_not_finite_arrives_as_in_one_process(pool_for, value):
+    model = Net()
+    step = next(pool_for(model).backward(lambda model, one: model(BATCHES[0]) * one, [1, value, 1]))
+    assert not np.isfinite(step.loss)
+    assert not any(parameter.grad.to_dense().isfinite().all() for parameter in model.parameters())
+
+
 @pytest.mark.parametrize("has_graph", [False, True])
 def test_cache_that_the_loss_clears_is_cleared_in_the_chief(pool_for, has_graph):
     def loss_of(model, batch):

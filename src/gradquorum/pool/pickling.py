@@ -5,10 +5,12 @@ cloudpickle sends what cannot be imported, such as a notebook's functions and cl
 
 from __future__ import annotations
 
+import functools
 import io
 import pickle
 import random
 import sys
+import types
 import warnings
 import weakref
 from collections.abc import Callable, Sequence
@@ -87,6 +89,8 @@ class Packer(cloudpickle.Pickler):  # type: ignore[misc]
                 if self._stays_here:
                     return _own_class, (id(thing),)
                 self._classes[id(thing)] = thing
+        elif isinstance(thing, types.FunctionType) and _is_loaded_by_path(thing.__module__):
+            return self._dynamic_function_reduce(thing)
         elif self._reduce is not None and (reduced := self._reduce(thing)) is not NotImplemented:
             return reduced
         return super().reducer_override(thing)
@@ -99,6 +103,16 @@ def _is_importable(kind: type) -> bool:
     for name in kind.__qualname__.split("."):
         found = getattr(found, name, None)
     return found is kind
+
+
+@functools.cache
+def _is_loaded_by_path(name: str | None) -> bool:
+    """Tell whether a module is from a file that no import would find, as PyTorch Geometric's generated code is."""
+    spec = getattr(sys.modules.get(name or ""), "__spec__", None)
+    if spec is None or spec.name != name or not spec.has_location:
+        return False
+    path = getattr(sys.modules.get(spec.name.rpartition(".")[0]), "__path__", None)
+    return not any(finder.find_spec(spec.name, path) for finder in sys.meta_path if hasattr(finder, "find_spec"))
 
 
 def _known(place: int) -> Any:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import enum
+import operator
 import types
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
@@ -24,7 +25,9 @@ _SCALARS = (type(None), bool, int, float, complex, str, bytes)
 _SMALL_BYTES = 1 << 18
 """Arrays up to this size are read at each look: `.data` and `BatchNorm` write without raising a tensor's version."""
 _MAX_ITEMS, _MAX_DEPTH = 64, 3
-"""Of a container whose items are watched."""
+"""Of a container whose items are looked into."""
+_MAX_REFERENCES = 1 << 14
+"""Of a container in which a replaced item is noticed. Of a longer one only the length counts."""
 
 
 class _Absent(enum.Enum):
@@ -138,11 +141,11 @@ class ModelState:
         items = _items(value)
         if items is None or depth == _MAX_DEPTH:
             return None
-        if len(items) > _MAX_ITEMS:
+        if len(items) > _MAX_REFERENCES:
             return len(items)
-        pairs = items.items() if isinstance(items, dict) else enumerate(items)
-        marks = [(key, _Same(item), self._mark(item, is_watched, depth + 1)) for key, item in pairs]
-        return None if isinstance(value, tuple) and all(mark is None for _, _, mark in marks) else marks
+        keys, parts = (list(items), list(items.values())) if isinstance(items, dict) else (None, list(items))
+        marks = [self._mark(part, is_watched, depth + 1) for part in parts] if len(parts) <= _MAX_ITEMS else []
+        return None if isinstance(value, tuple) and all(mark is None for mark in marks) else [keys, _Same(parts), marks]
 
     def _audit(self, key: Key, value: Any) -> bool:
         """Read a large array, and tell whether it has changed unseen. If so, it is watched from now on."""
@@ -163,15 +166,15 @@ class ModelState:
 
 
 class _Same:
-    """Equal if it is of the same object. It keeps that alive, so that no other can get its address."""
+    """Equal if it is of the same objects. It keeps them alive, so that no others can get their addresses."""
 
-    __slots__ = ("thing",)
+    __slots__ = ("things",)
 
-    def __init__(self, thing: Any) -> None:
-        self.thing = thing
+    def __init__(self, things: list[Any]) -> None:
+        self.things = things
 
     def __eq__(self, other: Any) -> bool:
-        return self.thing is other.thing
+        return len(self.things) == len(other.things) and all(map(operator.is_, self.things, other.things))
 
 
 def _is_dense(value: Any) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copyreg
+import weakref
 from pickle import PickleBuffer
 from typing import Any
 
@@ -54,17 +55,36 @@ def as_state(thing: Any) -> Any:
     """Send what a module holds. A tensor with a graph arrives as None: its gradient could not find its way back."""
     if has_graph(thing):
         return _nothing, ()
-    if isinstance(thing, torch.nn.Module) and is_parametrized(thing):  # it refuses pickle, which cannot name its class
-        return copyreg.__newobj__, (type(thing),), vars(thing)  # type: ignore[attr-defined]
+    if type(thing) is weakref.ref:  # a recurrent layer has them to its weights
+        return _reference, (thing(),)
     return as_input(thing)
+
+
+def set_attributes(thing: Any, attributes: dict[str, Any]) -> None:
+    """Give an unpickled object its attributes, without its own `__setstate__`."""
+    vars(thing).update(attributes)
 
 
 def _nothing() -> None:
     return None
 
 
+def _reference(target: Any) -> Any:
+    """Return a weak reference; for None a dead one."""
+    return weakref.ref(set() if target is None else target)
+
+
 def as_input(thing: Any) -> Any:
     """Send a batch, or what `loss_of` captures. The model's own parameters have been dealt with before."""
     if isinstance(thing, torch.Tensor) and thing.requires_grad:
         raise ForeignTensorError(thing)
+    if isinstance(thing, torch.nn.Module) and is_parametrized(thing):  # it refuses pickle, which cannot name its class
+        return copyreg.__newobj__, (type(thing),), vars(thing), None, None, set_attributes  # type: ignore[attr-defined]
+    if type(thing).__base__ is torch.fx.GraphModule:  # pickle would trace its code again, which may change it
+        attributes = {name: value for name, value in vars(thing).items() if name != "_graph"}
+        return _module_with, (type(thing).forward,), attributes, None, None, set_attributes
     return by_value(thing)
+
+
+def _module_with(forward: Any) -> Any:
+    return type("GraphModule", (torch.nn.Module,), {"forward": forward})()

@@ -18,7 +18,7 @@ from gradquorum.torch.pool.captures import ForeignTensorError, foreign_tensor, n
 from gradquorum.torch.pool.job import SETTINGS, Job, Model, Settings
 from gradquorum.torch.pool.placement import AbstractPlacement
 from gradquorum.torch.pool.state import Change, Key, ModelState
-from gradquorum.torch.pool.tensors import as_input, as_state, has_graph
+from gradquorum.torch.pool.tensors import as_input, as_state, has_graph, set_attributes
 
 _HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
 _LARGE_TABLE = 1 << 20
@@ -218,12 +218,8 @@ class _Call(NamedTuple):
 def _reduce_parameter(parameter: Any) -> tuple[Any, ...]:
     """Send a parameter with its class and attributes, but without its hooks and its `.grad`."""
     arguments = type(parameter), parameter.detach().as_subclass(torch.Tensor), parameter.requires_grad
-    return _parameter, arguments, vars(parameter) or None, None, None, _set_attributes
+    return _parameter, arguments, vars(parameter) or None, None, None, set_attributes
 
 
 def _parameter(kind: Any, data: Any, requires_grad: bool) -> Any:
     return torch.Tensor._make_subclass(kind, data, requires_grad)  # noqa: SLF001
-
-
-def _set_attributes(parameter: Any, attributes: dict[str, Any]) -> None:
-    vars(parameter).update(attributes)
