@@ -200,3 +200,16 @@ def test_model_learns_as_in_one_process(workers, name):
     models.clear()
     models[name] = made.model
     check_like_one_process(name, epochs_in(pool, name, made))
+
+
+@pytest.mark.ray
+def test_models_learn_on_ray_as_in_one_process(ray_cluster, libraries):
+    cases = {name: make(name) for name in CASES if name.startswith(("TransE", "RGCN", "GCN", "ComplEx"))}
+    models = torch.nn.ModuleDict({name: made.model for name, made in cases.items()})
+    optimizer = torch.optim.SGD(models.parameters(), RATE)
+    options = {"target": "ray", "optimizer": optimizer, "worker_options": {"runtime_env": {"env_vars": libraries}}}
+    with gq.torch.WorkerPool(models, 1, batches_per_step=BATCHES_PER_STEP, **options) as pool:
+        assert pool.parameters is not None
+        for name, made in cases.items():
+            made.optimizer = optimizer
+            check_like_one_process(name, epochs_in(pool, name, made))
