@@ -1,4 +1,4 @@
-"""With sparse gradients, a pool's memory grows neither with the table nor with the number of steps."""
+"""The memory and the threads that a pool takes. With sparse gradients, none grows with the table or the steps."""
 
 import os
 import platform
@@ -74,6 +74,16 @@ def test_memory_that_a_batch_frees_expect_the_next_to_use_it_without_page_faults
     model.table = torch.nn.Embedding(1, 1)
     faults_per_mib = [step.outputs[0] for step in pool.backward(count_faults, range(10), timeout=TIMEOUT)]
     assert max(faults_per_mib[2:]) < 32  # of 256 pages
+
+
+def test_threads_of_a_worker_when_it_merges_a_gradient_expect_only_its_share_of_the_cores(workers):
+    def count_threads(model, ids):
+        return model.table(ids).sum(), len(os.listdir("/proc/self/task"))
+
+    model, pool = workers
+    model.table = torch.nn.Embedding(1000, 64, sparse=True)
+    [step] = pool.backward(count_threads, torch.randint(1000, (2, 20_000)), timeout=TIMEOUT)
+    assert step.outputs[1] <= max(len(os.sched_getaffinity(0)) // 2, 1)
 
 
 def test_memory_of_a_worker_when_the_table_has_64_mib_more_expect_the_same(train):

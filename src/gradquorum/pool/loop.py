@@ -153,7 +153,7 @@ class Chief:
                 'is imported, put that training under `if __name__ == "__main__":`, or into a function'
             )
         given = max(self._num_workers, 1) if batches_per_step is None else batches_per_step
-        self._batches_per_step = check_count("batches_per_step", given, or_none=True)
+        self.batches_per_step = check_count("batches_per_step", given, or_none=True)
         self._seed = check_count("seed", seed, 0)
         self.num_threads = check_count("threads_per_worker", threads_per_worker)
         self.step, self.is_inline = 0, not self._num_workers
@@ -204,7 +204,7 @@ class Chief:
         generator = self._run(make_work(), batches, weight, prefetch, timeout)
         steps: Steps[S]
         try:
-            length = -(-len(batches) // self._batches_per_step)
+            length = -(-len(batches) // self.batches_per_step)
         except (TypeError, NotImplementedError):
             steps = Steps(generator)
         else:
@@ -216,7 +216,7 @@ class Chief:
     def _run(
         self, work: AbstractWork[S], batches: Any, weight: Any, prefetch: bool, timeout: float | None
     ) -> Generator[S, None, None]:
-        supply = _Supply(work, batches, self._batches_per_step, weight)
+        supply = _Supply(work, batches, self.batches_per_step, weight)
         while drawn := supply.draw():
             self.check_open()
             record = self._step(work, drawn, timeout, supply.prefetch if prefetch else None)

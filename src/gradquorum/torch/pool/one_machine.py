@@ -26,8 +26,8 @@ _MEMBER_BYTES = 1 << 17
 class SharedPlacement(AbstractPlacement):
     """Moves each storage of the model's parameters into shared memory, one at a time, and back in the end."""
 
-    def __init__(self, model: Any) -> None:
-        self._model, self._parameters = model, dict[str, Any]()
+    def __init__(self, model: Any, num_slots: int) -> None:
+        self._model, self._num_slots, self._parameters = model, num_slots, dict[str, Any]()
         self._regions: dict[int, Region] = {}
         """Those of the parameters, by the address of their storage in this process."""
         self._homes: dict[str, Region] = {}
@@ -90,7 +90,10 @@ class SharedPlacement(AbstractPlacement):
             self._group = None
         if self._group is None and members:
             self._server = self._server or Server()
-            self._group = self._server.group(members, order="worker", max_per_worker=1)
+            # Without `expected_workers`, each worker would coalesce its gradient on all cores.
+            self._group = self._server.group(
+                members, order="worker", max_per_worker=1, expected_workers=self._num_slots
+            )
         return _Link(self._group, {region.address: name for name, region in self._homes.items()})
 
     def reduce(self, thing: Any) -> Any:

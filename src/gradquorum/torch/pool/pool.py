@@ -69,7 +69,9 @@ class WorkerPool(AbstractPool):
         self._chief = Chief(num_workers, batches_per_step, seed, threads_per_worker)
         self._model, self._advised = model, set[str]()
         self._placement: AbstractPlacement = (
-            SharedPlacement(model) if target is None else RayPlacement(parts_of(model).root, target, optimizer, seed)
+            SharedPlacement(model, self._chief.batches_per_step)
+            if target is None
+            else RayPlacement(parts_of(model).root, target, optimizer, seed)
         )
         with contextlib.ExitStack() as undo:
             undo.callback(self._placement.close)
