@@ -14,7 +14,7 @@ DOCS = ROOT / "docs"
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "CHANGELOG.md", *sorted(DOCS.glob("*.md"))]
 
 
-@pytest.mark.parametrize("name", ["staleness.md", "checkpoints.md", "parameters.md"])
+@pytest.mark.parametrize("name", ["staleness.md", "checkpoints.md", "parameters.md", "keyed.md"])
 def test_examples_print_what_the_page_says(name):
     if name == "checkpoints.md":
         pytest.importorskip("safetensors")

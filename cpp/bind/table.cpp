@@ -1,8 +1,10 @@
 #include <nanobind/stl/string_view.h>
 
+#include <atomic>
 #include <optional>
 
 #include "common.hpp"
+#include "gradquorum/keyed.hpp"
 #include "gradquorum/table.hpp"
 
 namespace {
@@ -87,6 +89,46 @@ nb::object gather_rows(nb::handle rows, nb::handle indices, std::size_t num_thre
   return array_on(std::move(out), table.type, false, shape);
 }
 
+/// The elements of a held array of int64.
+const std::int64_t* ints(const ArrayIn& array) { return static_cast<const std::int64_t*>(array.data()); }
+
+nb::tuple find_keys(nb::handle cells, std::uint64_t salt, nb::handle entries, nb::handle indices, std::int64_t oldest) {
+  const ArrayIn words = ids_arg(cells), table = array_arg("entries", entries, gq::DType::i64), ids = ids_arg(indices);
+  if (table.ndim() != 2 || table.dim(1) != 3) throw nb::value_error("entries: expected three columns");
+  const gq::KeyCells shape(words.dim(0), salt);
+  gq::Buffer numbers(ids.num_bytes()), places(ids.num_bytes());
+  {
+    const UnlockedFor unlocked(ids.num_bytes());
+    gq::find_keys(shape, static_cast<const std::uint64_t*>(words.data()), static_cast<const gq::KeyEntry*>(table.data()),
+                  table.dim(0), ints(ids), ids.dim(0), oldest, numbers.as<std::int64_t>(), places.as<std::int64_t>());
+  }
+  return nb::make_tuple(array_on(std::move(numbers), gq::DType::i64, false, ids.dim(0)),
+                        array_on(std::move(places), gq::DType::i64, false, ids.dim(0)));
+}
+
+void add_keys(nb::handle cells, std::uint64_t salt, nb::handle indices, nb::handle entry_numbers) {
+  const ArrayIn words = ids_arg(cells), ids = ids_arg(indices), numbers = ids_arg(entry_numbers);
+  const WritableBytes written(cells);
+  if (written.data() != words.data() || written.size() != words.num_bytes()) throw nb::value_error("cells: have moved");
+  if (numbers.dim(0) != ids.dim(0)) throw nb::value_error("numbers: expected one for each id");
+  const gq::KeyCells shape(words.dim(0), salt);
+  const UnlockedFor unlocked(ids.num_bytes());
+  gq::add_keys(shape, reinterpret_cast<std::uint64_t*>(written.data()), ints(ids), ints(numbers), ids.dim(0));
+}
+
+void draw_uniform(std::uint64_t key, double low, double span, nb::handle indices, nb::handle rows, nb::handle slot_numbers) {
+  const TableIn table(rows);
+  const std::size_t num_rows = table.array.dim(0), width = table.array.dim(1);
+  const ArrayInOut written("table", rows, table.type, num_rows, width);
+  const ArrayIn ids = ids_arg(indices), slots = ids_arg(slot_numbers);
+  if (slots.dim(0) != ids.dim(0)) throw nb::value_error("slots: expected one for each id");
+  const UnlockedFor unlocked(ids.num_bytes() * width);
+  if (table.type == gq::DType::f32)
+    gq::draw_uniform(key, low, span, ints(ids), ints(slots), ids.dim(0), static_cast<float*>(written.data()), num_rows, width);
+  else
+    gq::draw_uniform(key, low, span, ints(ids), ints(slots), ids.dim(0), static_cast<double*>(written.data()), num_rows, width);
+}
+
 }  // namespace
 
 void bind_table(nb::module_& m) {
@@ -95,4 +137,13 @@ void bind_table(nb::module_& m) {
         nb::arg("num_threads"), "Step the rows of the ids, or with None all rows, and their state, in place.");
   m.def("gather_rows", &gather_rows, nb::arg("table"), nb::arg("indices"), nb::arg("num_threads"),
         "Return a copy of the rows of the ids.");
+  m.def("find_keys", &find_keys, nb::arg("cells"), nb::arg("salt"), nb::arg("entries"), nb::arg("indices"), nb::arg("oldest"),
+        "Return the entry and the place of each id in the index of a keyed table.");
+  m.def("add_keys", &add_keys, nb::arg("cells"), nb::arg("salt"), nb::arg("indices"), nb::arg("numbers"),
+        "Give ids that have no cell yet one each.");
+  m.def("draw_uniform", &draw_uniform, nb::arg("key"), nb::arg("low"), nb::arg("span"), nb::arg("indices"), nb::arg("table"),
+        nb::arg("slots"), "Draw the rows of ids into slots of a table.");
+  m.def(
+      "fence", [] { std::atomic_thread_fence(std::memory_order_seq_cst); },
+      "Have other processors see this thread's reads and writes so far before any later one.");
 }

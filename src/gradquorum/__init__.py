@@ -45,6 +45,7 @@ _LAZY = {
     "Server": ".api.server",
     "SyncReplicas": ".training",
     "WorkerPool": ".pool.group_pool",
+    "load_tables": ".api.saved_tables",
     "shared_table": ".tables",
 }
 """Public names that are loaded in the same way, with their modules."""
@@ -59,6 +60,7 @@ if TYPE_CHECKING:
     from gradquorum import torch as torch
     from gradquorum import typing as typing
     from gradquorum.api.parameters import Parameters
+    from gradquorum.api.saved_tables import load_tables
     from gradquorum.api.server import Server
     from gradquorum.pool.group_pool import WorkerPool
     from gradquorum.tables.shared import shared_table
@@ -97,6 +99,7 @@ __all__ = [
     "attach",
     "connect",
     "engine_name",
+    "load_tables",
     "shared_table",
 ]
 

@@ -139,6 +139,22 @@ def update_rows(rule: str, lr: float, eps: float, keep: float, rate1: float, rat
 def gather_rows(table: object, indices: object, num_threads: int) -> object:
     """Return a copy of the rows of the ids."""
 
+def find_keys(cells: object, salt: int, entries: object, indices: object, oldest: int) -> tuple:
+    """
+    Return the entry and the place of each id in the index of a keyed table.
+    """
+
+def add_keys(cells: object, salt: int, indices: object, numbers: object) -> None:
+    """Give ids that have no cell yet one each."""
+
+def draw_uniform(key: int, low: float, span: float, indices: object, table: object, slots: object) -> None:
+    """Draw the rows of ids into slots of a table."""
+
+def fence() -> None:
+    """
+    Have other processors see this thread's reads and writes so far before any later one.
+    """
+
 def trim_memory(from_bytes: int = 0) -> int:
     """
     Give the memory kept for reuse back to the system, pieces from that size on; return how many bytes that were.

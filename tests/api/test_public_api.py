@@ -44,6 +44,7 @@ NAMES = [
     "SyncReplicas",
     "Parameters",
     "WorkerPool",
+    "load_tables",
     "engine_name",
     "Server",
     "connect",
@@ -60,8 +61,13 @@ MARKS = "worker=None, sequence=None, weight=1.0, copy=True, timeout=None"
 SIGNATURES = {
     "Server": "address=None, *, authkey=None, max_bytes=None, checkpoint=None, checkpoint_every=30.0",
     "Server.close": "self",
-    "Parameters": "group, optimizer, *, init=None, seed=0, max_norm=None, checkpoint=None, checkpoint_every=None",
-    "Parameters.lookup": "self, ids, *, timeout=None",
+    "Parameters": "group, optimizer, *, init=None, seed=0, max_norm=None, checkpoint=None, checkpoint_every=None,"
+    " admit_after=1, evict_after=None",
+    "Parameters.lookup": "self, ids, *, timeout=None, missing='init'",
+    "Parameters.export_rows": "self, name, since=None",
+    "load_tables": "folder",
+    "WorkerPool": "group, num_workers, *, batches_per_step=None, seed=0, threads_per_worker=1, worker_options=None",
+    "WorkerPool.apply": "self, gradient_of, batches, *, weight=None, prefetch=False, timeout=None",
     "Parameters.update": "self, num_required, *, timeout=None",
     "Parameters.assign": "self, name, ids, rows",
     "connect": "address, authkey=None",
@@ -205,7 +211,7 @@ def test_public_object_has_a_docstring_of_one_sentence_first(path):
 
 
 SHOWN = {
-    "Parameters": ["assign", "close", "export", "load", "lookup", "save", "step", "update"],
+    "Parameters": ["assign", "close", "export", "export_rows", "load", "lookup", "num_rows", "save", "step", "update"],
     "Server": ["accumulator", "address", "close", "group"],
     "SyncReplicas": ["close", "closed", "group", "params", "run", "worker"],
 }

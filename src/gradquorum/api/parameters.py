@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterator, Mapping
-from typing import Any, Self
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Literal, Self, TypeVar
 
 from numpy.typing import NDArray
 
@@ -13,15 +13,18 @@ from gradquorum.api.autosave import Autosave, wait_for_dropped
 from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.api.internal import check_take, spec_of, target_of
 from gradquorum.core.errors import InvalidArgumentError, ParametersClosedError, ResourceExhaustedError, UnavailableError
-from gradquorum.core.inputs.arguments import check_count, check_timeout
+from gradquorum.core.inputs.arguments import check_choice, check_count, check_timeout
 from gradquorum.core.inputs.arrays import as_integer
 from gradquorum.core.system.locks import new_lock, try_acquire
 from gradquorum.core.values.norms import check_max_norm
 from gradquorum.tables import settings
 from gradquorum.tables.checkpoint import check_names
+from gradquorum.tables.keyed import KeyedRows
 from gradquorum.tables.optimizers import RowOptimizer
 from gradquorum.tables.view import AbstractReader, Rows
 from gradquorum.targets.store import AbstractStore, Update
+
+R = TypeVar("R")
 
 
 class Parameters:
@@ -39,7 +42,7 @@ class Parameters:
     From now on the group drops a gradient of a future step as stale: it was computed before a `load`.
 
     Args:
-        group: an `AccumulatorGroup` whose members are float32 or float64 and have known shapes.
+        group: an `AccumulatorGroup` whose members are float32 or float64, and have known shapes or are keyed.
         optimizer: one of `gradquorum.optim` for all members, or a mapping with one for each.
         init: the first values, for all members or as a mapping by member: None or left out for zeros, an array, which
             is copied, `gradquorum.init.Uniform` or `gradquorum.init.Normal`.
@@ -50,6 +53,10 @@ class Parameters:
         checkpoint_every: save there whenever the step is a multiple of this. With None, any changes are saved by
             `close`, or else when this object is dropped or the program ends. These automatic saves replace neither
             another training's checkpoint nor finite numbers by NaNs or infinities: they raise `CheckpointError`.
+        admit_after: for all keyed members, or a mapping by member: an id gets its row once so many updates
+            have held it. Its earlier gradients are dropped.
+        evict_after: likewise: an id that so many updates in a row have not held is forgotten, with its row, state and
+            count. None for never.
 
     Raises:
         InvalidArgumentError: an argument is invalid, or the checkpoint is damaged or of other tables.
@@ -84,11 +91,14 @@ class Parameters:
         max_norm: float | None = None,
         checkpoint: str | os.PathLike[str] | None = None,
         checkpoint_every: int | None = None,
+        admit_after: int | Mapping[str, int] = 1,
+        evict_after: int | Mapping[str, int | None] | None = None,
     ) -> None:
         _check_group(group)
         tables = settings.check_tables(spec_of(group).members)
         optimizers, inits = settings.check_optimizers(tables, optimizer), settings.check_inits(tables, init)
         seed = as_integer("seed", seed)
+        keyings = settings.check_keyings(tables, init, seed, admit_after, evict_after)
         if max_norm is not None:
             max_norm = check_max_norm(max_norm)
         folder = None if checkpoint is None else settings.check_folder("checkpoint", checkpoint)
@@ -100,8 +110,8 @@ class Parameters:
             check_names(tables)
             wait_for_dropped()
             os.makedirs(folder, exist_ok=True)
-        checked = settings.Settings(tables, optimizers, max_norm, folder, spec_of(group).options)
-        with _memory_for("the tables and the optimizer's state"):
+        checked = settings.Settings(tables, optimizers, max_norm, folder, spec_of(group).options, keyings)
+        with memory_for("the tables and the optimizer's state"):
             store = target_of(group).make_store(checked)
             is_saved = store.start(inits, seed)
         self._attach(tables, store.reader)
@@ -119,12 +129,16 @@ class Parameters:
 
     # Reading
 
-    def lookup(self, ids: Mapping[str, Any], *, timeout: float | None = None) -> Rows:
+    def lookup(
+        self, ids: Mapping[str, Any], *, timeout: float | None = None, missing: Literal["init", "zeros"] = "init"
+    ) -> Rows:
         """Return copies of rows, at least as new as the last step that this process saw published.
 
         Args:
             ids: by member, integers of any shape, in any order and repeated or not; None for the whole member.
             timeout: seconds, 0 or more; None for no limit. A lookup waits for a load, and on Ray for an update.
+            missing: what an id reads as that a keyed member has no row for: the row that it would begin with, or zeros.
+                A lookup never adds an id.
 
         Returns:
             A mapping of writable arrays `[*ids.shape, *row]`. Its `step` is the oldest step that any row is from.
@@ -140,13 +154,13 @@ class Parameters:
                 f"lookup: expected a mapping of members to ids, such as {{{next(iter(self._tables))!r}: ids}}, got "
                 f"{type(ids).__name__}"
             )
-        checked = {}
+        checked, draws_missing = {}, check_choice("missing", missing, ("init", "zeros")) == "init"
         for name, wanted in ids.items():
             table = settings.check_member("lookup", self._tables, name)
-            checked[name] = None if wanted is None else settings.check_ids(f"lookup: {name}", table, wanted)
+            checked[name] = settings.check_wanted(f"lookup: {name}", table, wanted)
         try:
             source = self._open_store("lookup") if self._is_maker else self._open_reader()
-            return source.lookup(checked, check_timeout(timeout))
+            return source.lookup(checked, check_timeout(timeout), draws_missing)
         except MemoryError as error:
             raise _no_memory("the rows", error) from error
 
@@ -155,9 +169,34 @@ class Parameters:
 
         Errors are those of `lookup`.
         """
-        settings.check_member("export", self._tables, name)
-        with _memory_for(f"a copy of {name!r}"):
-            return self._open_store("export").export(name) if self._is_maker else self.lookup({name: None})[name]
+        settings.check_wanted(f"export: {name}", settings.check_member("export", self._tables, name), None)
+        return self._read(f"a copy of {name!r}", lambda reader: reader.lookup({name: None}, None)[name])
+
+    def export_rows(self, name: str, since: int | None = None) -> KeyedRows:
+        """Return the ids of a keyed member with copies of their rows. For the maker they are all of one step.
+
+        Args:
+            name: the member.
+            since: the `clock` of the last export, for only the rows that have changed since; None for all. After a
+                `load`, export all.
+
+        Raises:
+            InvalidArgumentError: the member is not keyed. Other errors are those of `lookup`.
+        """
+        if not settings.check_member("export_rows", self._tables, name).is_keyed:
+            raise InvalidArgumentError(f"export_rows: expected a keyed member, got {name!r}; call export for that")
+        first = None if since is None else as_integer("since", since)
+        return self._read(f"the rows of {name!r}", lambda reader: reader.export_rows(name, first))
+
+    def num_rows(self, name: str) -> int:
+        """Return the rows of a member; for a keyed one, the ids that have one now. Errors are those of `lookup`."""
+        table = settings.check_member("num_rows", self._tables, name)
+        return self._read("counting", lambda reader: reader.num_rows(name)) if table.is_keyed else table.shape[0]
+
+    def _read(self, what: str, read: Callable[[AbstractReader], R]) -> R:
+        reader = self._open_reader()
+        with memory_for(what):
+            return self._open_store("export").between_updates(lambda: read(reader)) if self._is_maker else read(reader)
 
     @property
     def step(self) -> int:
@@ -181,6 +220,7 @@ class Parameters:
                 for the errors of `AccumulatorGroup.take` and of a function given as `lr`: the round is kept.
             OSError: the step is made and published, but its checkpoint could not be written, or was refused with
                 `CheckpointError`. The old one is unchanged. The first update tries the folder before it takes a round.
+            ResourceExhaustedError: a keyed member has no memory to grow. Nothing has changed, and the round is kept.
             UnavailableError: on Ray, a shard has died. If its `step` is set, call again to go on from that checkpoint.
 
         Threads:
@@ -205,6 +245,8 @@ class Parameters:
     def assign(self, name: str, ids: Any, rows: Any) -> None:
         """Replace rows of a member, as for a warm start. The step and the optimizer's state stay.
 
+        A keyed member admits the ids at once, and their age begins anew.
+
         Args:
             name: the member.
             ids: integers of any shape, or None for all rows. Of repeated ids the last counts.
@@ -214,8 +256,7 @@ class Parameters:
             InvalidArgumentError: the arguments do not fit the table, or this handle only reads. Nothing has changed.
         """
         store, table = self._open_store("assign"), settings.check_member("assign", self._tables, name)
-        if ids is not None:
-            ids = settings.check_ids(f"assign: {name}", table, ids)
+        ids = settings.check_wanted(f"assign: {name}", table, ids)
         shape = table.shape if ids is None else ids.shape + table.shape[1:]
         rows = settings.check_rows(f"assign: {name}: rows", shape, table.dtype, rows)
         self._num_assigns += 1
@@ -258,7 +299,7 @@ class Parameters:
         """
         store, path = self._open_store("load"), settings.check_folder("folder", folder)
         wait_for_dropped()
-        with _memory_for("a file of the checkpoint"):
+        with memory_for("a file of the checkpoint"):
             store.restore(path)
         if self._autosave is not None:
             (self._autosave.mark_saved if self._autosave.folder == path else self._autosave.edited)()
@@ -296,7 +337,7 @@ class Parameters:
         self.close()
 
     def __reduce__(self) -> tuple[object, ...]:
-        return _read_only, (type(self), self._tables, self._open_reader())
+        return read_only, (type(self), self._tables, self._open_reader())
 
     def __repr__(self) -> str:
         shapes = {name: table.shape for name, table in self._tables.items()}
@@ -322,7 +363,8 @@ class Parameters:
         return store
 
 
-def _read_only(kind: type[Parameters], tables: dict[str, settings.TableSpec], reader: AbstractReader) -> Parameters:
+def read_only(kind: type[Parameters], tables: dict[str, settings.TableSpec], reader: AbstractReader) -> Parameters:
+    """Return a handle that only reads."""
     handle = kind.__new__(kind)
     handle._attach(tables, reader)
     return handle
@@ -354,7 +396,8 @@ def check_updates(parameters: Parameters, group: object) -> None:
 
 
 @contextlib.contextmanager
-def _memory_for(what: str) -> Iterator[None]:
+def memory_for(what: str) -> Iterator[None]:
+    """Turn a `MemoryError` in the block into ours."""
     try:
         yield
     except MemoryError as error:

@@ -10,8 +10,9 @@ import math
 import os
 import secrets
 import socket
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import IO, Annotated, Any
+from typing import IO, Annotated, Any, Literal, cast
 
 import msgspec
 import numpy as np
@@ -20,14 +21,16 @@ from numpy.typing import NDArray
 from gradquorum.core.checkpoint.container import CHECKSUM, make_header, write_content
 from gradquorum.core.checkpoint.files import read_arrays, write_arrays
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.tables.settings import Settings
-from gradquorum.tables.share import Slots
-from gradquorum.tables.table import Table, TableLayout, slices
+from gradquorum.tables.keyed import KeyedTable
+from gradquorum.tables.settings import Keying, Settings
+from gradquorum.tables.share import Slots, slices
+from gradquorum.tables.table import AbstractTable, TableLayout
 from gradquorum.tables.table_set import TableSet
 
 MANIFEST = "manifest.safetensors"
 _FORMAT = "gradquorum.parameters"
-_VERSION = 1
+_VERSIONS = "1", "2"
+"""Only a checkpoint with keyed tables has the second."""
 PART_NAME = r"rows-[0-9a-f]{16}-[0-9]+\.safetensors"
 HALF_WRITTEN = ".gradquorum-parameters.tmp"
 """Unlike the suffix of a round's file, which others may be writing in the same folder."""
@@ -49,16 +52,18 @@ class Part(msgspec.Struct, omit_defaults=True):
     """The shard that wrote it and the number of shards, if ids were spread by hash: the others need not read it."""
 
 
-class SavedTable(msgspec.Struct):
+class SavedTable(msgspec.Struct, omit_defaults=True):
     """The manifest's entry for one member."""
 
-    shape: tuple[int, ...]
-    dtype: str
+    shape: Annotated[tuple[int, ...], msgspec.Meta(min_length=1)]
+    dtype: Literal["float32", "float64"]
     optimizer: str
     num_updates: _Count
     parts: list[Part]
     num_nonfinite: _Count | None = None
     """The NaNs and infinities among rows and state; release 0.2.0 did not count them."""
+    keying: Keying | None = None
+    clock: _Count = 0
 
 
 class Manifest(msgspec.Struct):
@@ -78,7 +83,7 @@ class Manifest(msgspec.Struct):
     @property
     def mark(self) -> str:
         """What no other save has in common with this one: the names of its files are random."""
-        return f"{self.step} {min(self.files, default='')}"
+        return f"{self.training} {self.step} {min(self.files, default='')}"
 
     def describe(self) -> str:
         """Return which checkpoint this is, for a message."""
@@ -125,13 +130,14 @@ def write_tables(tables: TableSet, folder: str) -> dict[str, SavedTable]:
     return {name: _write_table(folder, table, names) for name, table in tables.items()}
 
 
-def _write_table(folder: str, table: Table, names: Iterator[str]) -> SavedTable:
-    (shape, dtype), _, share = layout = table.layout
+def _write_table(folder: str, table: AbstractTable, names: Iterator[str]) -> SavedTable:
+    (shape, dtype), _, share, keying = layout = table.layout
     shard, parts, num_nonfinite = (share.shard, share.num_shards) if share.is_hashed else None, [], 0
     for arrays, name in zip(table.parts(min(_PART_BYTES // _bytes_per_id(layout), _PART_ROWS)), names, strict=False):
         parts.append(Part(name, _write(folder, name, arrays, format=f"{_FORMAT}.rows"), shard))
         num_nonfinite += _count_nonfinite(arrays)
-    return SavedTable(shape, dtype.name, layout.kind, table.num_updates, parts, num_nonfinite)
+    clock, dtype_name = table.clock if isinstance(table, KeyedTable) else 0, cast(Any, dtype.name)
+    return SavedTable(shape, dtype_name, layout.kind, table.num_updates, parts, num_nonfinite, keying, clock)
 
 
 def _write(folder: str, name: str, arrays: Mapping[str, NDArray[Any]], **metadata: str) -> str:
@@ -139,7 +145,7 @@ def _write(folder: str, name: str, arrays: Mapping[str, NDArray[Any]], **metadat
 
 
 def _count_nonfinite(arrays: Mapping[str, NDArray[Any]]) -> int:
-    columns = [array.ravel() for name, array in arrays.items() if name != "ids"]
+    columns = [array.ravel() for array in arrays.values() if array.dtype.kind == "f"]
     return sum(int(np.count_nonzero(~np.isfinite(one[at]))) for one in columns for at in slices(len(one), 1 << 16))
 
 
@@ -156,7 +162,8 @@ def joined(step: int, names: Iterable[str], shards: Sequence[Mapping[str, SavedT
 def write_manifest(file: IO[bytes], manifest: Manifest) -> None:
     """Write a manifest to an empty file."""
     arrays = {"manifest": np.frombuffer(msgspec.json.encode(manifest), np.uint8)}
-    write_content(file, make_header(arrays, {"format": _FORMAT, "version": str(_VERSION)}), arrays)
+    version = _VERSIONS[any(table.keying for table in manifest.tables.values())]
+    write_content(file, make_header(arrays, {"format": _FORMAT, "version": version}), arrays)
 
 
 # Reading
@@ -172,12 +179,16 @@ def check_fits(folder: str, manifest: Manifest, settings: Settings) -> None:
         name = next(name for name in (*expected, *got) if got.get(name) != expected.get(name))
         raise InvalidArgumentError(
             f"{folder}: {name}: expected {_describe(expected.get(name))}, got {_describe(got.get(name))}; load it "
-            "into Parameters of its own kind, and carry the rows over with export and assign"
+            "into Parameters of its own kind, and carry the rows over with export or export_rows, and assign"
         )
 
 
 def _describe(table: tuple[tuple[int, ...], str, str] | None) -> str:
-    return "no such member" if table is None else f"a table {list(table[0])} of {table[1]} with {table[2]}"
+    if table is None:
+        return "no such member"
+    shape, dtype, optimizer = table
+    kind = f"keyed table with rows {list(shape[1:])}" if shape[0] < 0 else f"table {list(shape)}"
+    return f"a {kind} of {dtype} with {optimizer}"
 
 
 def num_nonfinite(folder: str, saved: SavedTable) -> int:
@@ -188,8 +199,14 @@ def num_nonfinite(folder: str, saved: SavedTable) -> int:
 
 
 def verify_tables(tables: TableSet, folder: str, manifest: Manifest) -> None:
-    """Check the files that these tables need, and that they have each row once. Raises like `folder.opened`."""
+    """Check the files that these tables need, and get the memory for them. Raises like `folder.opened`."""
     for name, table in tables.items():
+        if isinstance(table, KeyedTable):
+            counts = Counter[bool]()
+            for piece in _read_pieces(folder, manifest.tables[name], table.layout):
+                counts["rows" in piece] += len(piece["ids"][table.layout.share.find(piece["ids"])])
+            table.reserve_anew(counts.total(), counts[True])
+            continue
         share, slots = table.layout.share, Slots(table.layout.spec.shape[0], table.layout.share)
         seen, num_ids = np.zeros(math.ceil(len(slots) / 8), np.uint8), 0  # a bit for each slot
         for piece in _read_pieces(folder, manifest.tables[name], table.layout):
@@ -205,9 +222,13 @@ def verify_tables(tables: TableSet, folder: str, manifest: Manifest) -> None:
 def load_tables(tables: TableSet, folder: str, manifest: Manifest) -> None:
     """Copy a verified checkpoint into the tables, inside the block of `folder.opened`."""
     for name, table in tables.items():
-        for piece in _read_pieces(folder, manifest.tables[name], table.layout):
+        saved = manifest.tables[name]
+        if isinstance(table, KeyedTable) and saved.keying is not None:  # like a learning rate, two settings may differ
+            own = {setting: getattr(table.keying, setting) for setting in ("admit_after", "evict_after")}
+            table.clear(msgspec.structs.replace(saved.keying, **own), saved.clock)
+        for piece in _read_pieces(folder, saved, table.layout):
             table.restore(piece)
-        table.num_updates = manifest.tables[name].num_updates
+        table.num_updates = saved.num_updates
 
 
 def _read_pieces(folder: str, saved: SavedTable, layout: TableLayout) -> Iterator[dict[str, NDArray[Any]]]:
@@ -222,7 +243,7 @@ def _read_pieces(folder: str, saved: SavedTable, layout: TableLayout) -> Iterato
 
 
 def _bytes_per_id(layout: TableLayout) -> int:
-    return 8 + sum(layout.widths.values()) * layout.spec.dtype.itemsize
+    return (16 if layout.spec.is_keyed else 8) + sum(layout.widths.values()) * layout.spec.dtype.itemsize
 
 
 def read_manifest(folder: str) -> Manifest:
@@ -231,9 +252,9 @@ def read_manifest(folder: str) -> Manifest:
     arrays, metadata = read_arrays(path)
     if metadata.get("format") != _FORMAT:
         raise InvalidArgumentError(f"{path}: expected the manifest of Parameters, got a file with {metadata}")
-    if metadata.get("version") != str(_VERSION):
+    if metadata.get("version") not in _VERSIONS:
         raise InvalidArgumentError(
-            f"{path}: expected version {_VERSION} of the format, got {metadata.get('version')}; upgrade gradquorum"
+            f"{path}: expected version 1 or 2 of the format, got {metadata.get('version')}; upgrade gradquorum"
         )
     try:
         return msgspec.json.decode(arrays["manifest"].tobytes(), type=Manifest)
@@ -251,13 +272,18 @@ def _read_part(folder: str, part: Part, layout: TableLayout) -> dict[str, NDArra
         raise InvalidArgumentError(f"{path}: expected this file of the checkpoint, and it is missing") from None
     if metadata[CHECKSUM] != part.checksum:
         raise InvalidArgumentError(f"{path}: expected the file that the manifest lists, got another: it is damaged")
-    ids = arrays.get("ids", np.empty(0))
-    shape, dtype = layout.spec
-    expected = {key: ((ids.size, width), dtype) for key, width in layout.widths.items()}
-    fits = {key: (array.shape, array.dtype) for key, array in arrays.items()} == {
-        "ids": ((ids.size,), np.int64),
-        **expected,
-    }
-    if not fits or (ids.size and not 0 <= ids.min() <= ids.max() < shape[0]):
+    ids, (shape, dtype) = arrays.get("ids", np.empty(0)), layout.spec
+    integers = ["ids", "last"] if layout.spec.is_keyed else ["ids"]
+    expected: dict[str, tuple[Any, Any]] = dict.fromkeys(integers, ((ids.size,), np.int64))
+    if layout.spec.is_keyed and "counts" in arrays:
+        expected["counts"] = expected["ids"]
+    else:
+        expected |= {key: ((ids.size, width), dtype) for key, width in layout.widths.items()}
+    if layout.optimizer is None:
+        arrays = {key: array for key, array in arrays.items() if key in expected}
+    fits = {key: (array.shape, array.dtype) for key, array in arrays.items()} == expected
+    if fits and ids.size and not layout.spec.is_keyed:
+        fits = 0 <= ids.min() <= ids.max() < shape[0]
+    if not fits or ("counts" in arrays and (arrays["counts"] < 1).any()):
         raise InvalidArgumentError(f"{path}: expected ids and rows of a table {list(shape)}, got other arrays")
     return arrays

@@ -188,8 +188,8 @@ def can_resume(folder: str) -> bool:
 
 
 @contextlib.contextmanager
-def opened(folder: str, settings: Settings) -> Iterator[Manifest]:
-    """Yield the manifest of a checkpoint that fits the settings. The caller is `waiting_for_lock`.
+def opened(folder: str, settings: Settings | None) -> Iterator[Manifest]:
+    """Yield the manifest of a checkpoint that fits the settings, if any. The caller is `waiting_for_lock`.
 
     Raises:
         InvalidArgumentError: it is damaged, foreign, or of other tables.
@@ -201,7 +201,8 @@ def opened(folder: str, settings: Settings) -> Iterator[Manifest]:
                 f"{folder}: expected a folder that Parameters.save has written, got one without {MANIFEST}"
             )
         manifest = read_manifest(folder)
-        checkpoint.check_fits(folder, manifest, settings)
+        if settings is not None:
+            checkpoint.check_fits(folder, manifest, settings)
         yield manifest
 
 

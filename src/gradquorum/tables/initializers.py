@@ -12,9 +12,13 @@ import numpy as np
 from msgspec import Struct
 from numpy.typing import NDArray
 
+from gradquorum.core.engine.interface import AbstractEngine
+from gradquorum.core.engine.keys import fractions, random_bits, uniform
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.tables.share import slices
 
-_GOLDEN = np.uint64(0x9E3779B97F4A7C15)
+DRAWN_AT_ONCE = 1 << 14
+"""Numbers: the temporaries of so many stay in the cache."""
 
 
 class Initializer(Struct, frozen=True):
@@ -28,9 +32,7 @@ class Initializer(Struct, frozen=True):
 
     def draw(self, seed: int, member: str, ids: NDArray[np.int64], width: int) -> NDArray[np.float64]:
         """Return the rows of these ids, `[len(ids), width]`."""
-        digest = hashlib.sha256(f"{seed}:{member}".encode("utf-8", "surrogatepass")).digest()
-        rows = _mix(ids.astype(np.uint64) * _GOLDEN + np.uint64(int.from_bytes(digest[:8], "little")))
-        return self._from_bits(_mix(rows[:, None] + np.arange(1, width + 1, dtype=np.uint64) * _GOLDEN))
+        return self._from_bits(random_bits(key_of(seed, member), ids, width))
 
     def _from_bits(self, bits: NDArray[np.uint64]) -> NDArray[np.float64]:
         """Return one number of the distribution for each 64 random bits."""
@@ -53,7 +55,7 @@ class Uniform(Initializer, frozen=True):
             raise InvalidArgumentError(f"Uniform: expected low <= high, got low={self.low}, high={self.high}")
 
     def _from_bits(self, bits: NDArray[np.uint64]) -> NDArray[np.float64]:
-        return _fractions(bits >> np.uint64(11), 53) * float(self.high - self.low) + float(self.low)
+        return uniform(bits, float(self.low), float(self.high - self.low))
 
 
 class Normal(Initializer, frozen=True):
@@ -75,21 +77,28 @@ class Normal(Initializer, frozen=True):
             raise InvalidArgumentError(f"Normal: std: expected 0 or more, got {self.std}")
 
     def _from_bits(self, bits: NDArray[np.uint64]) -> NDArray[np.float64]:
-        radius = np.sqrt(-2 * np.log(1 - _fractions(bits >> np.uint64(32), 32)))
-        angle = _fractions(bits & np.uint64(0xFFFFFFFF), 32) * math.tau
+        radius = np.sqrt(-2 * np.log(1 - fractions(bits >> np.uint64(32), 32)))
+        angle = fractions(bits & np.uint64(0xFFFFFFFF), 32) * math.tau
         values: NDArray[np.float64] = radius * np.cos(angle) * float(self.std) + float(self.mean)
         return values
 
 
-def _mix(bits: NDArray[Any]) -> NDArray[np.uint64]:
-    """Scramble counters in place with the output function of SplitMix64 (Steele, Lea and Flood, 2014)."""
-    for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
-        bits ^= bits >> np.uint64(shift)
-        bits *= np.uint64(factor)
-    bits ^= bits >> np.uint64(31)
-    return bits
+DISTRIBUTIONS: tuple[type[Uniform] | type[Normal] | None, ...] = (None, Uniform, Normal)
+"""Those that a keyed table can store."""
 
 
-def _fractions(integers: NDArray[Any], num_bits: int) -> NDArray[np.float64]:
-    """Return integers of so many bits as numbers from 0 to below 1."""
-    return integers.view(np.int64) * np.float64(2.0**-num_bits)
+def key_of(seed: int, member: str) -> int:
+    """Return the 64 bits from which all numbers of a table are drawn."""
+    return int.from_bytes(hashlib.sha256(f"{seed}:{member}".encode("utf-8", "surrogatepass")).digest()[:8], "little")
+
+
+def draw_into(
+    initializer: Initializer, engine: AbstractEngine, key: int, ids: NDArray[np.int64], table: NDArray[Any], slots: Any
+) -> None:
+    """Write what `draw` would return to slots of a table."""
+    for part in slices(len(ids), DRAWN_AT_ONCE // max(table.shape[1], 1)):
+        if type(initializer) is Uniform:
+            low, span = float(initializer.low), float(initializer.high - initializer.low)
+            engine.draw_uniform(key, low, span, ids[part], table, slots[part])
+        else:
+            table[slots[part]] = initializer._from_bits(random_bits(key, ids[part], table.shape[1]))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import numpy as np
@@ -54,3 +55,8 @@ class Slots:
         if self._share.num_shards == 1:
             return ids
         return ids // self._share.num_shards if self._share.is_hashed else ids - self._first
+
+
+def slices(length: int, size: int) -> Iterator[slice]:
+    """Cut a length into slices of at most that size, and of at least one."""
+    return (slice(start, min(start + max(size, 1), length)) for start in range(0, length, max(size, 1)))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -12,13 +13,10 @@ from numpy.typing import NDArray
 from gradquorum.core.engine.interface import AbstractEngine
 from gradquorum.core.engine.partition import ALIGNMENT
 from gradquorum.core.engine.row_updates import RowUpdate
-from gradquorum.tables.initializers import Initializer
+from gradquorum.tables.initializers import DRAWN_AT_ONCE, Initializer, Uniform, draw_into, key_of
 from gradquorum.tables.optimizers import RowOptimizer, is_custom
-from gradquorum.tables.settings import TableSpec
-from gradquorum.tables.share import Share, Slots
-
-_DRAWN_AT_ONCE = 1 << 14
-"""Numbers: the temporaries of so many stay in the cache."""
+from gradquorum.tables.settings import Keying, TableSpec
+from gradquorum.tables.share import Share, Slots, slices
 
 Part = dict[str, NDArray[Any]]
 """Some `ids` `[n]` of a table, and their numbers `[n, width]` by column."""
@@ -31,6 +29,7 @@ class TableLayout(NamedTuple):
     optimizer: RowOptimizer | None = None
     """None for a table that is only read."""
     share: Share = Share()
+    keying: Keying | None = None
 
     @property
     def kind(self) -> str:
@@ -46,11 +45,13 @@ class TableLayout(NamedTuple):
 
     @property
     def num_bytes(self) -> int:
-        """The memory of all columns."""
+        """The memory of all columns; a keyed table begins with none."""
+        if self.spec.is_keyed:
+            return 0
         return len(Slots(self.spec.shape[0], self.share)) * sum(self.widths.values()) * self.spec.dtype.itemsize
 
 
-class Table:
+class AbstractTable(ABC):
     """The rows of one member, or a shard's share of them, and the state of their optimizer. Callers know only ids.
 
     Attributes:
@@ -58,10 +59,54 @@ class Table:
         num_updates: the updates so far; Adam's t.
     """
 
+    def __init__(self, layout: TableLayout, engine: AbstractEngine) -> None:
+        self.layout, self.num_updates, self._engine = layout, 0, engine
+
+    @abstractmethod
+    def __len__(self) -> int:
+        """Return the number of rows that are here."""
+
+    @abstractmethod
+    def lookup(self, ids: NDArray[np.int64] | None, draws_missing: bool = True) -> NDArray[Any]:
+        """Return copies of rows, `[*ids.shape, *row]`; for None, all that are here. Absent ones are drawn, or zeros."""
+
+    @abstractmethod
+    def assign(self, ids: NDArray[np.int64] | None, rows: NDArray[Any]) -> None:
+        """Replace rows, or with None all that are here. The optimizer's state stays."""
+
+    def next_step(self, lr: float, *, dense: bool) -> RowUpdate:
+        """Return the optimizer's next step, which `update` cannot refuse."""
+        optimizer = self.layout.optimizer
+        assert optimizer is not None
+        step = optimizer.row_update(lr, self.num_updates + 1, dense=dense)
+        if is_custom(optimizer):  # try it on no rows
+            rows, *state = (np.empty((0, width), self.layout.spec.dtype) for width in self.layout.widths.values())
+            self._engine.update_rows(step, rows, tuple(state), np.empty(0, np.int64), rows.copy(), 1)
+        return step
+
+    def reserve(self, count: int) -> None:  # noqa: B027
+        """Get the memory that an `update` or `assign` of so many ids may need, or raise `ResourceExhaustedError`."""
+
+    @abstractmethod
+    def update(self, step: RowUpdate, ids: NDArray[np.int64] | None, values: NDArray[Any], threads: int | None) -> None:
+        """Step the rows of a merged gradient; without `ids` it is dense."""
+
+    @abstractmethod
+    def parts(self, num_rows: int) -> Iterator[Part]:
+        """Yield all `ids` with their columns, at most so many at a time. The arrays may be the table's memory."""
+
+    @abstractmethod
+    def restore(self, part: Mapping[str, NDArray[Any]]) -> None:
+        """Copy in what `parts` has given, of any shard. Ids of other shares are left out."""
+
+
+class Table(AbstractTable):
+    """A table with a row for each id from 0 to below its size."""
+
     def __init__(self, layout: TableLayout, engine: AbstractEngine, memory: NDArray[np.uint8] | None = None) -> None:
         """Make rows of zeros, or take those at the start of `memory`."""
-        self.layout, self.num_updates = layout, 0
-        self._engine, self._slots = engine, Slots(layout.spec.shape[0], layout.share)
+        super().__init__(layout, engine)
+        self._slots = Slots(layout.spec.shape[0], layout.share)
         self._columns: dict[str, NDArray[Any]] = {}
         for name, width in layout.widths.items():
             if memory is None or name != "rows":
@@ -75,8 +120,7 @@ class Table:
     def __len__(self) -> int:
         return len(self._slots)
 
-    def lookup(self, ids: NDArray[np.int64] | None) -> NDArray[Any]:
-        """Return copies of rows, `[*ids.shape, *row]`; for None, all that are here."""
+    def lookup(self, ids: NDArray[np.int64] | None, draws_missing: bool = True) -> NDArray[Any]:
         row = self.layout.spec.shape[1:]
         if ids is None:
             return self._rows.reshape(len(self), *row).copy()
@@ -84,31 +128,24 @@ class Table:
         return self._engine.gather_rows(self._rows, self._slots.of(ids.ravel()), 1).reshape(ids.shape + row)
 
     def assign(self, ids: NDArray[np.int64] | None, rows: NDArray[Any]) -> None:
-        """Replace rows, or with None all that are here. The optimizer's state stays."""
         self._rows.reshape(len(self), *self.layout.spec.shape[1:])[... if ids is None else self._slots.of(ids)] = rows
 
     def draw(self, initializer: Initializer, seed: int, member: str) -> None:
         """Fill all rows with their initial values."""
-        for part in self.parts(_DRAWN_AT_ONCE // max(self._rows.shape[1], 1)):
-            part["rows"][...] = initializer.draw(seed, member, part["ids"], self._rows.shape[1])
-
-    def next_step(self, lr: float, *, dense: bool) -> RowUpdate:
-        """Return the optimizer's next step, which `update` cannot refuse."""
-        optimizer = self.layout.optimizer
-        assert optimizer is not None
-        step = optimizer.row_update(lr, self.num_updates + 1, dense=dense)
-        if is_custom(optimizer):  # try it on no rows
-            self._engine.update_rows(step, self._rows, self._state, np.empty(0, np.int64), self._rows[:0].copy(), 1)
-        return step
+        for slots in slices(len(self), 1 << 16):
+            ids, rows = self._slots.ids(slots), self._rows[slots]
+            if type(initializer) is Uniform:
+                draw_into(initializer, self._engine, key_of(seed, member), ids, rows, np.arange(len(ids)))
+            else:  # it may be a user's, with a `draw` of its own
+                for some in slices(len(ids), DRAWN_AT_ONCE // max(rows.shape[1], 1)):
+                    rows[some] = initializer.draw(seed, member, ids[some], rows.shape[1])
 
     def update(self, step: RowUpdate, ids: NDArray[np.int64] | None, values: NDArray[Any], threads: int | None) -> None:
-        """Step the rows of a merged gradient; without `ids` it is dense."""
         slots = None if ids is None else self._slots.of(ids)
         self._engine.update_rows(step, self._rows, self._state, slots, as_matrix(values), threads)
         self.num_updates += 1
 
     def parts(self, num_rows: int) -> Iterator[Part]:
-        """Yield all `ids` with their columns, at most so many at a time. The arrays may be the table's memory."""
         return map(self.part, slices(len(self), num_rows))
 
     def part(self, slots: slice) -> Part:
@@ -116,16 +153,10 @@ class Table:
         return {"ids": self._slots.ids(slots), **{name: array[slots] for name, array in self._columns.items()}}
 
     def restore(self, part: Mapping[str, NDArray[Any]]) -> None:
-        """Copy in what `parts` has given, of any shard. Ids of other shares are left out."""
         ours = self.layout.share.find(part["ids"])
         slots = self._slots.of(part["ids"][ours])
         for name, array in self._columns.items():
             array[slots] = part[name][ours]
-
-
-def slices(length: int, size: int) -> Iterator[slice]:
-    """Cut a length into slices of at most that size, and of at least one."""
-    return (slice(start, min(start + max(size, 1), length)) for start in range(0, length, max(size, 1)))
 
 
 def as_matrix(values: NDArray[Any]) -> NDArray[Any]:

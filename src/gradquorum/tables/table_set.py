@@ -13,35 +13,51 @@ from gradquorum.core.engine import get_engine
 from gradquorum.core.inputs.specs import Options
 from gradquorum.core.values import norms
 from gradquorum.tables.initializers import Initializer
+from gradquorum.tables.keyed import KeyedRows, KeyedTable
 from gradquorum.tables.settings import Init
-from gradquorum.tables.table import Table, TableLayout
+from gradquorum.tables.table import AbstractTable, Table, TableLayout
 
 Wanted = Mapping[str, NDArray[np.int64] | None]
 """The ids to look up, by member; None for all."""
 
 
-class TableSet(dict[str, Table]):
+class TableSet(dict[str, AbstractTable]):
     """Tables by member. Gradients are as an engine merges them: a tuple that begins with ids and rows, or an array."""
 
     def __init__(
         self, layouts: Mapping[str, TableLayout], options: Options, memory: Mapping[str, Any] | None = None
     ) -> None:
-        """Make tables of zeros, or on the given memory for the rows of each."""
+        """Make new tables; or take the given `memory` for the rows of each, which for a keyed one is its `handle`."""
         engine, self._num_threads = get_engine(options.engine), options.num_threads
-        super().__init__({name: Table(one, engine, (memory or {}).get(name)) for name, one in layouts.items()})
+        for name, layout in layouts.items():
+            self[name] = (KeyedTable if layout.spec.is_keyed else Table)(layout, engine, (memory or {}).get(name))
+
+    def keyed(self, name: str) -> KeyedTable:
+        """Return a table that is known to be keyed."""
+        table = self[name]
+        assert isinstance(table, KeyedTable)
+        return table
 
     def initialize(self, inits: Mapping[str, Init], seed: int) -> None:
-        """Give the tables their first values."""
+        """Give the tables that are not keyed their first values."""
         for name, table in self.items():
             init = inits.get(name)
-            if isinstance(init, Initializer):
+            if isinstance(init, Initializer) and isinstance(table, Table):
                 table.draw(init, seed, name)
-            elif init is not None:
+            elif isinstance(init, np.ndarray):
                 table.assign(None, init)
 
-    def lookup(self, ids: Wanted) -> dict[str, NDArray[Any]]:
+    def lookup(self, ids: Wanted, draws_missing: bool) -> dict[str, NDArray[Any]]:
         """Return copies of rows."""
-        return {name: self[name].lookup(wanted) for name, wanted in ids.items()}
+        return {name: self[name].lookup(wanted, draws_missing) for name, wanted in ids.items()}
+
+    def export_ids(self, name: str, since: int | None) -> KeyedRows:
+        """Return a keyed table's `export_rows` without the rows, which may be too large for one message."""
+        return self.keyed(name).export_rows(since, with_rows=False)
+
+    def num_rows(self, name: str) -> int:
+        """Return how many rows of a table are here."""
+        return len(self[name])
 
     def prepare(
         self, gradients: Iterable[tuple[str, Any]], rates: Mapping[str, float], factor: float | None
@@ -57,6 +73,7 @@ class TableSet(dict[str, Table]):
             table, (ids, values) = self[name], split(gradient)
             step = table.next_step(rates[name], dense=ids is None)
             values = values if factor is None else norms.scale(values, factor)
+            table.reserve(len(values))
             yield functools.partial(table.update, step, ids, values, self._num_threads)
 
 

@@ -6,8 +6,8 @@ import contextlib
 import os
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,9 +17,12 @@ from gradquorum.core.errors import ClosedError, DeadlineExceededError, Parameter
 from gradquorum.core.inputs.specs import Options
 from gradquorum.core.system.clock import Deadline
 from gradquorum.core.system.memfd import MemoryFile, MemoryHandle
+from gradquorum.tables.keyed import KeyedRows
 from gradquorum.tables.settings import TableSpec
 from gradquorum.tables.table import TableLayout, aligned_zeros
 from gradquorum.tables.table_set import TableSet, Wanted
+
+R = TypeVar("R")
 
 _POLL_SECONDS = 0.005
 
@@ -62,8 +65,16 @@ class AbstractReader(ABC):
         """The step of the tables, or the last one known; never raises."""
 
     @abstractmethod
-    def lookup(self, ids: Wanted, timeout: float | None) -> Rows:
-        """Return copies of rows."""
+    def lookup(self, ids: Wanted, timeout: float | None, draws_missing: bool = True) -> Rows:
+        """Return copies of rows. Those that a keyed table lacks are drawn, or zeros."""
+
+    @abstractmethod
+    def export_rows(self, name: str, since: int | None) -> KeyedRows:
+        """Return the rows of a keyed table whose last update is at least `since`."""
+
+    @abstractmethod
+    def num_rows(self, name: str) -> int:
+        """Return how many ids of a keyed table have a row."""
 
 
 class _Shared(NamedTuple):
@@ -79,13 +90,22 @@ class TableView(AbstractReader):
         tables: only their maker has the optimizers' state, and only it writes them and the words.
     """
 
-    def __init__(self, layouts: Mapping[str, TableLayout], options: Options, shared: _Shared | None = None) -> None:
+    def __init__(
+        self,
+        layouts: Mapping[str, TableLayout],
+        options: Options,
+        shared: _Shared | None = None,
+        keyed: Mapping[str, MemoryHandle] | None = None,
+    ) -> None:
+        """Make tables, or read those of another process: its `shared` memory, and its `keyed` tables."""
         self._specs = {name: layout.spec for name, layout in layouts.items()}
         self._options, self._shared, self._process = options, shared, os.getpid()
+        self._is_frozen = False
         offsets, num_bytes = _offsets(layouts)
         memory = aligned_zeros(num_bytes) if shared is None else np.frombuffer(shared.memory.map, np.uint8)
         self._words = np.ndarray(3, np.int64, memory)
-        self.tables = TableSet(layouts, options, {name: memory[offset:] for name, offset in offsets.items()})
+        rows = {name: memory[offset:] for name, offset in offsets.items() if not self._specs[name].is_keyed}
+        self.tables = TableSet(layouts, options, {**rows, **(keyed or {})})
 
     @classmethod
     def in_shared_memory(cls, layouts: Mapping[str, TableLayout], options: Options) -> TableView:
@@ -93,16 +113,25 @@ class TableView(AbstractReader):
         memory = MemoryFile.create(_offsets(layouts)[1])
         return cls(layouts, options, _Shared(memory, memory.handle()))
 
-    def lookup(self, ids: Wanted, timeout: float | None) -> Rows:
-        """Return copies of rows. It waits for a load, because rows from before and after it belong to no one step."""
+    def lookup(self, ids: Wanted, timeout: float | None, draws_missing: bool = True) -> Rows:
+        return Rows(*self._read(timeout, self.tables.lookup, ids, draws_missing))
+
+    def export_rows(self, name: str, since: int | None) -> KeyedRows:
+        return self._read(None, self.tables.keyed(name).export_rows, since)[0]
+
+    def num_rows(self, name: str) -> int:
+        return self._read(None, len, self.tables[name])[0]
+
+    def _read(self, timeout: float | None, read: Callable[..., R], *arguments: Any) -> tuple[R, int]:
+        """Return what is read, and its step. It waits for a load: rows from both sides of one belong to no step."""
         deadline = Deadline(timeout)
         while True:
             self.check()
             before, step = self._words[2], self.step  # before the rows
             if not before % 2:
-                arrays = self.tables.lookup(ids)
+                found = read(*arguments)
                 if before == self._words[2]:
-                    return Rows(arrays, step)
+                    return found, step
             elif deadline.passed:
                 raise DeadlineExceededError(f"lookup: still being loaded after {timeout} s", have=0, need=1)
             else:
@@ -130,6 +159,10 @@ class TableView(AbstractReader):
     def step(self, step: int) -> None:
         self._words[0] = step
 
+    def freeze(self, step: int) -> None:
+        """Declare that the rows are those of a step for good. Then a forked child may read them, too."""
+        self.step, self._is_frozen = step, True
+
     def end(self) -> None:
         """Tell all readers that the tables are closed. Does nothing in a forked child."""
         if os.getpid() == self._process:
@@ -145,25 +178,30 @@ class TableView(AbstractReader):
                 "the process that made these parameters has died; start the workers again with the Parameters of the "
                 "next chief, which loads the checkpoint"
             )
-        if self._shared is None and os.getpid() != self._process:
+        if self._shared is None and not self._is_frozen and os.getpid() != self._process:
             raise ClosedError(
                 "these parameters belong to the process that made them and this is a forked child of that one; to "
                 "share them, make their group with target=, a gradquorum.Server"
             )
 
     def __reduce__(self) -> tuple[object, ...]:
+        if self._is_frozen:
+            raise TypeError("the result of load_tables cannot be pickled; call load_tables in the other process")
         if self._shared is None:
             raise TypeError(
                 "the Parameters of a local group live in their process and cannot be pickled; to share them with other "
                 "processes, make the group with target=, the address of a gradquorum.Server"
             )
-        return _attach, (self._specs, self._options, tuple(self._shared.maker))
+        keyed = {name: self.tables.keyed(name).handle for name, spec in self._specs.items() if spec.is_keyed}
+        return _attach, (self._specs, self._options, tuple(self._shared.maker), keyed)
 
 
-def _attach(specs: Mapping[str, TableSpec], options: Options, maker: tuple[Any, ...]) -> TableView:
+def _attach(
+    specs: Mapping[str, TableSpec], options: Options, maker: tuple[Any, ...], keyed: Mapping[str, MemoryHandle]
+) -> TableView:
     handle, layouts = MemoryHandle(*maker), {name: TableLayout(spec) for name, spec in specs.items()}
     try:
-        return TableView(layouts, options, _Shared(MemoryFile.attach(handle, _offsets(layouts)[1]), handle))
+        return TableView(layouts, options, _Shared(MemoryFile.attach(handle, _offsets(layouts)[1]), handle), keyed)
     except UnavailableError as error:
         raise UnavailableError(
             f"process {handle.process}, which made these parameters, has closed them or died; keep them open there "

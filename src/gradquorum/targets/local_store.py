@@ -24,7 +24,7 @@ from gradquorum.tables.settings import Init, Settings
 from gradquorum.tables.table import TableLayout
 from gradquorum.tables.table_set import norm_of, split
 from gradquorum.tables.view import TableView
-from gradquorum.targets.store import AbstractStore, Update, check_fit, check_round_fits
+from gradquorum.targets.store import AbstractStore, R, Update, check_fit, check_round_fits
 
 
 class LocalStore(AbstractStore):
@@ -35,7 +35,10 @@ class LocalStore(AbstractStore):
 
     def __init__(self, take: Callable[..., Any], ask: Callable[..., Any], settings: Settings, is_shared: bool) -> None:
         """Make tables of zeros at the round's step, given the `take` and `control` of its target."""
-        layouts = {name: TableLayout(spec, settings.optimizers[name]) for name, spec in settings.tables.items()}
+        layouts = {
+            name: TableLayout(spec, settings.optimizers[name], keying=settings.keyings.get(name))
+            for name, spec in settings.tables.items()
+        }
         check_fit(sum(layout.num_bytes for layout in layouts.values()), available_bytes())
         self.reader = self._view = (TableView.in_shared_memory if is_shared else TableView)(layouts, settings.options)
         self._take, self._ask, self._settings, self._tables = take, ask, settings, self._view.tables
@@ -91,8 +94,9 @@ class LocalStore(AbstractStore):
             check_round_fits(name, settings.tables[name].shape[1:], split(gradient)[1].shape[1:])
         rates = {name: settings.optimizers[name].learning_rate(merged.step) for name, _ in gradients}
         factor = None if settings.max_norm is None else norm_of(gradients).factor(settings.max_norm)
-        writes = list(self._tables.prepare(gradients, rates, factor))
         signals.hold()
+        with self._lock:  # a keyed table grows here
+            writes = list(self._tables.prepare(gradients, rates, factor))
         return Update(merged.step, merged.num_gradients, merged.workers), writes
 
     def _follows_load(self, step: int) -> bool:
@@ -109,9 +113,9 @@ class LocalStore(AbstractStore):
             self._view.check()
             self._tables[name].assign(ids, rows)
 
-    def export(self, name: str) -> NDArray[Any]:
+    def between_updates(self, read: Callable[[], R]) -> R:
         with self._lock:
-            return self.reader.lookup({name: None}, None)[name]
+            return read()
 
     @folders.waiting_for_lock
     def save(self, folder: str, *, is_automatic: bool) -> None:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,6 +13,8 @@ from gradquorum.core.errors import InvalidArgumentError, ResourceExhaustedError
 from gradquorum.tables.settings import Init
 from gradquorum.tables.table_set import Wanted
 from gradquorum.tables.view import AbstractReader, Rows
+
+R = TypeVar("R")
 
 
 class Update(NamedTuple):
@@ -45,13 +47,13 @@ class AbstractStore(ABC):
             ResourceExhaustedError: they do not fit into memory.
         """
 
-    def lookup(self, ids: Wanted, timeout: float | None) -> Rows:
+    def lookup(self, ids: Wanted, timeout: float | None, draws_missing: bool = True) -> Rows:
         """Return copies of rows."""
-        return self.reader.lookup(ids, timeout)
+        return self.reader.lookup(ids, timeout, draws_missing)
 
     @abstractmethod
-    def export(self, name: str) -> NDArray[Any]:
-        """Return a copy of a table as it is between two updates."""
+    def between_updates(self, read: Callable[[], R]) -> R:
+        """Make a call of the `reader` while the tables do not change."""
 
     @abstractmethod
     def update(self, num_required: int, timeout: float | None) -> Update:

@@ -37,6 +37,7 @@ class SavedMember(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True
     dtype: str
     shape: tuple[int | None, ...] = ()
     reduction_type: str = "MEAN"
+    keyed: bool = False
 
 
 class SavedSpec(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
@@ -50,8 +51,8 @@ class SavedSpec(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
 def to_saved(spec: RoundSpec) -> SavedSpec:
     """Return a spec as data."""
     members = [
-        SavedMember(name, isinstance(member, SparseSpec), member.dtype.name, member.shape, member.reduction_type)
-        for name, member in spec.members.items()
+        SavedMember(name, isinstance(one, SparseSpec), one.dtype.name, one.shape, one.reduction_type, one.keyed)
+        for name, one in spec.members.items()
     ]
     options = {name: _plain(value) for name, value in spec.options._asdict().items() if name not in _CHANGE_ONLY_SPEED}
     changed = {name: value for name, value in options.items() if value != _plain(Options._field_defaults[name])}
@@ -80,7 +81,7 @@ def _as_text(spec: SavedSpec) -> str:
     """Return the text that format 1 stores. It must not follow changes to the reprs that it once came from."""
     parts = [
         f"{member.name}{': ' if member.name else ''}{'SparseSpec' if member.sparse else 'DenseSpec'}"
-        f"({member.dtype}, shape={member.shape or None}, {member.reduction_type})"
+        f"({member.dtype}, shape={member.shape or None}, {member.reduction_type}{', keyed' * member.keyed})"
         for member in spec.members
     ]
     for name, value in {**_FORMAT_1_OPTIONS, **spec.options}.items():

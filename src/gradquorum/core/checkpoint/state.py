@@ -38,7 +38,7 @@ from gradquorum.core.checkpoint.header import (
 from gradquorum.core.checkpoint.spec import check_same, to_saved
 from gradquorum.core.engine.records import DenseParts, SparseParts
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.core.inputs.specs import MAX_BYTES, RoundSpec, SparseSpec
+from gradquorum.core.inputs.specs import MAX_BYTES, AbstractSpec, RoundSpec, SparseSpec
 from gradquorum.core.rounds.dedup import Marks, check_marks
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.records import Batch, Contribution, RowShapes, Snapshot, conflict, merged_row_shapes
@@ -158,7 +158,7 @@ def _contribution(
             size = None if row_shape is None else _num_elements(row_shape, reducer_spec.dtype.itemsize)
             parts = kind.from_arrays(arrays, reducer_spec, size, header.num_gradients)
             if isinstance(parts, SparseParts):
-                _check_rows(member.shape, parts)
+                _check_rows(member, parts)
             blocks.append(reducers[i].import_block(parts, header.num_gradients))
         except InvalidArgumentError as error:
             raise InvalidArgumentError(f"state: {where}.{i}: {error}") from error
@@ -180,7 +180,10 @@ def _num_elements(row_shape: tuple[int, ...], item_bytes: int) -> int:
     return size
 
 
-def _check_rows(declared: tuple[int | None, ...], parts: SparseParts) -> None:
+def _check_rows(member: AbstractSpec, parts: SparseParts) -> None:
+    declared = member.shape
+    if not member.keyed and len(parts.indices) and parts.indices[0] < 0:
+        raise InvalidArgumentError("indices: expected ascending ids from 0 on")
     rows = declared[0] if declared else None
     if rows is not None and len(parts.indices) and parts.indices[-1] >= rows:
         raise InvalidArgumentError(f"indices: expected ids below {rows}, got {parts.indices[-1]}")

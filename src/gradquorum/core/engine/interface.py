@@ -77,7 +77,7 @@ class AbstractSparseReducer(ABC):
         """Put one gradient in order and copy it.
 
         Args:
-            indices: int64 `[n]`, not negative, private to the engine from here on.
+            indices: int64 `[n]`, private to the engine from here on.
             values: `[n, *row]` of the dtype, any layout, native byte order.
             weight: the weight of the gradient, already rounded to the accumulate dtype.
             lend: read `values` until the block dies instead of copying them. Only done for C-contiguous
@@ -278,6 +278,44 @@ class AbstractEngine(ABC):
         self, table: NDArray[Any], indices: NDArray[np.int64], num_threads: int | None = None
     ) -> NDArray[Any]:
         """Return a copy of a table's rows, `[n, width]`. Arguments and errors are those of `update_rows`."""
+
+    @abstractmethod
+    def find_keys(
+        self, cells: NDArray[np.int64], salt: int, entries: NDArray[np.int64], ids: NDArray[np.int64], oldest: int
+    ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+        """Look ids up in the index of a keyed table, which another thread or process may be adding to.
+
+        Args:
+            cells: a power of two of them, from 2 to 2**32.
+            salt: that of the table, from 0 to below 2**64.
+            entries: `[m, 3]`: id, last update and place.
+            ids: `[n]`.
+            oldest: an id whose last update is below it has no place.
+
+        Returns:
+            The number of each id's entry, or -1; and its place, or 0.
+        """
+
+    @abstractmethod
+    def add_keys(self, cells: NDArray[np.int64], salt: int, ids: NDArray[np.int64], numbers: NDArray[np.int64]) -> None:
+        """Give distinct ids that have no cell one each, with the numbers of their entries.
+
+        Raises:
+            IndexError: a number needs more than 32 bits, or no cell is left.
+        """
+
+    @abstractmethod
+    def draw_uniform(
+        self, key: int, low: float, span: float, ids: NDArray[np.int64], table: NDArray[Any], slots: NDArray[np.int64]
+    ) -> None:
+        """Draw the rows of ids into slots of a table, as `keys.uniform` does from `keys.random_bits`.
+
+        Raises:
+            IndexError: a slot is outside the table.
+        """
+
+    def fence(self) -> None:  # noqa: B027
+        """Keep this thread's reads and writes of shared memory in order. Without the native engine only x86 does."""
 
     def trim_memory(self, from_bytes: int = 0) -> int:
         """Give the memory kept for reuse back to the system, in pieces from that size on; return how many bytes."""

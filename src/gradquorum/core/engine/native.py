@@ -15,9 +15,13 @@ from gradquorum._native import (
     DenseReducer,
     SparseReducer,
     TensorMemory,
+    add_keys,
     coo_memory,
     coo_tensors,
+    draw_uniform,
     end_calls,
+    fence,
+    find_keys,
     gather_rows,
     split,
     trim_memory,
@@ -228,6 +232,22 @@ class NativeEngine(AbstractEngine):
         self, table: NDArray[Any], indices: NDArray[np.int64], num_threads: int | None = None
     ) -> NDArray[Any]:
         return cast("NDArray[Any]", gather_rows(table, indices, _num_threads(num_threads)))
+
+    def find_keys(
+        self, cells: NDArray[np.int64], salt: int, entries: NDArray[np.int64], ids: NDArray[np.int64], oldest: int
+    ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+        return cast("tuple[Any, Any]", find_keys(cells, salt, entries, ids, oldest))
+
+    def add_keys(self, cells: NDArray[np.int64], salt: int, ids: NDArray[np.int64], numbers: NDArray[np.int64]) -> None:
+        add_keys(cells, salt, ids, numbers)
+
+    def draw_uniform(
+        self, key: int, low: float, span: float, ids: NDArray[np.int64], table: NDArray[Any], slots: NDArray[np.int64]
+    ) -> None:
+        draw_uniform(key, low, span, ids, table, slots)
+
+    def fence(self) -> None:
+        fence()
 
     def trim_memory(self, from_bytes: int = 0) -> int:
         return trim_memory(from_bytes)

@@ -83,8 +83,8 @@ class SparseParts(NamedTuple):
         _check_names(arrays, ("indices", "rows", "counts", "weight", "is_late"), prefix=_LATE)
         indices = _array(arrays, "indices", np.int64, ndim=1)
         n = len(indices)
-        if n and (indices[0] < 0 or not (indices[1:] > indices[:-1]).all()):
-            raise InvalidArgumentError("indices: expected ascending ids from 0 on")
+        if n and not (indices[1:] > indices[:-1]).all():
+            raise InvalidArgumentError("indices: expected ascending ids")
         if num_elements is None and n:
             raise InvalidArgumentError("indices: expected none, as the row shape is not known")
         width = _width(spec, num_elements) if n else None  # a merged prefix without rows does not know it

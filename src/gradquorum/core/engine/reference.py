@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.dtypes import convert, keeps_every_number, real_dtype
+from gradquorum.core.engine import keys
 from gradquorum.core.engine.interface import AbstractDenseReducer, AbstractEngine, AbstractSparseReducer, Block
 from gradquorum.core.engine.partition import split
 from gradquorum.core.engine.records import DenseParts, ReducerSpec, SparseParts
@@ -243,6 +244,20 @@ class ReferenceEngine(AbstractEngine):
     ) -> NDArray[Any]:
         _check_in_table(indices, table)
         return table[indices]
+
+    def find_keys(
+        self, cells: NDArray[np.int64], salt: int, entries: NDArray[np.int64], ids: NDArray[np.int64], oldest: int
+    ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+        return keys.find_keys(cells, salt, entries, ids, oldest)
+
+    def add_keys(self, cells: NDArray[np.int64], salt: int, ids: NDArray[np.int64], numbers: NDArray[np.int64]) -> None:
+        keys.add_keys(cells, salt, ids, numbers)
+
+    def draw_uniform(
+        self, key: int, low: float, span: float, ids: NDArray[np.int64], table: NDArray[Any], slots: NDArray[np.int64]
+    ) -> None:
+        _check_in_table(slots, table)
+        table[slots] = keys.uniform(keys.random_bits(key, ids, table.shape[1]), low, span)
 
 
 def _check_in_table(indices: NDArray[np.int64], table: NDArray[Any]) -> None:

@@ -188,8 +188,8 @@ def _memory_of(values: Any) -> memoryview | None:
         return None
 
 
-def as_index_vector(indices: Any) -> NDArray[np.int64]:
-    """Return ids as a private int64 array of whatever rank they have.
+def as_index_vector(indices: Any, *, keyed: bool = False) -> NDArray[np.int64]:
+    """Return ids as a private int64 array of whatever rank they have. `keyed` ones from 2**63 on keep their bits.
 
     Raises:
         InvalidDTypeError: they are no integers.
@@ -201,13 +201,13 @@ def as_index_vector(indices: Any) -> NDArray[np.int64]:
     if array.size == 0 and not is_array:
         return np.zeros(array.shape, np.int64)
     if array.dtype.kind in "fO" and not is_array:  # NumPy's answers to integers that no type of its own holds
-        array = _integers(indices, array)
+        array = _keys(indices, array) if keyed else _integers(indices, array)
     if array.dtype.kind not in "iu" and not _is_narrow_integer(array.dtype):
         advice = "" if array.size else "; for no ids at all give []"  # NumPy makes floats of an empty list
         raise InvalidDTypeError(f"indices: expected integers, got {array.dtype.name}{advice}")
     if array.dtype.kind == "u" and array.dtype.itemsize == 8:
         array = _cast(array, np.dtype(np.uint64))  # the caller's may change between check and use
-        if array.size and int(array.max()) > MAX_INT64:
+        if array.size and not keyed and int(array.max()) > MAX_INT64:
             raise InvalidArgumentError(
                 f"indices: expected ids up to {MAX_INT64}, got {int(array.max())}. {HASHES_IN_ARRAY}"
             )
@@ -216,6 +216,16 @@ def as_index_vector(indices: Any) -> NDArray[np.int64]:
         return np.array(array, np.int64, order="C")
     except MemoryError as error:
         raise no_memory(error) from error
+
+
+def _keys(sequence: Any, fallback: NDArray[Any]) -> NDArray[Any]:
+    try:
+        numbers = [operator.index(number) for number in np.array(sequence, object).flat]
+    except TypeError:
+        return fallback
+    if wide := [number for number in numbers if not -(2**63) <= number < 2**64]:
+        raise InvalidArgumentError(f"indices: expected ids of at most 64 bits, got {wide[0]}; keep its lowest 64")
+    return np.array([number % 2**64 for number in numbers], np.uint64).reshape(fallback.shape)
 
 
 def _integers(sequence: Any, fallback: NDArray[Any]) -> NDArray[Any]:

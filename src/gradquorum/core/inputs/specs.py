@@ -35,6 +35,8 @@ class AbstractSpec:
     """The declared shape, with None for unknown sizes; empty if there is no constraint."""
     reduction_type: Reduction
     """How the gradients of a round are combined into one."""
+    keyed = False
+    """Whether its ids are any 64 bits, and not the rows of a table."""
 
     def __init__(self, dtype: Any, shape: Any = None, reduction_type: Reduction = "MEAN") -> None:
         found = as_dtype(dtype)
@@ -83,7 +85,8 @@ class AbstractSpec:
 
     def describe(self) -> str:
         """Return the spec as text, for messages."""
-        return f"{type(self).__name__}({self.dtype.name}, shape={self.shape or None}, {self.reduction_type})"
+        keyed = ", keyed" if self.keyed else ""
+        return f"{type(self).__name__}({self.dtype.name}, shape={self.shape or None}, {self.reduction_type}{keyed})"
 
 
 class SparseSpec(AbstractSpec):
@@ -96,6 +99,8 @@ class SparseSpec(AbstractSpec):
         reduction_type: ``"SUM"``, or a mean: ``"MEAN"`` divides each row by the number of gradients that touched it,
             ``"MEAN_BY_COUNT"`` by the number of gradients in the round, ``"MEAN_BY_WEIGHT"`` by the sum of their
             weights.
+        keyed: whether any 64 bits are an id, such as a hash; uint64 then means the same bits as int64. The number of
+            rows must be None. `Parameters` keep such a member in a table that grows.
 
     Raises:
         InvalidArgumentError: an argument is invalid.
@@ -107,9 +112,27 @@ class SparseSpec(AbstractSpec):
         SparseSpec(float32, shape=(None, 64), MEAN)
     """
 
-    __slots__ = ()
+    __slots__ = ("keyed",)
 
     _first_dim_of_rows = 1
+
+    def __init__(
+        self, dtype: Any, shape: Any = None, reduction_type: Reduction = "MEAN", *, keyed: bool = False
+    ) -> None:
+        super().__init__(dtype, shape, reduction_type)
+        object.__setattr__(self, "keyed", check_flag("keyed", keyed))
+        if self.keyed and self.shape and self.shape[0] is not None:
+            raise InvalidArgumentError(
+                f"shape: expected None for the rows of a keyed member, which has no size, got {self.shape}; write "
+                f"{(None, *self.shape[1:])}"
+            )
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return (_keyed_spec, (self.dtype, self.shape, self.reduction_type)) if self.keyed else super().__reduce__()
+
+
+def _keyed_spec(*arguments: Any) -> SparseSpec:
+    return SparseSpec(*arguments, keyed=True)
 
 
 class DenseSpec(AbstractSpec):

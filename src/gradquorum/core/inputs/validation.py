@@ -112,7 +112,7 @@ def check_sparse(
     try:
         array, borrowed = as_values(f"{where}grad_values", values, spec.dtype)  # 1
         step = check_step(local_step)  # 2
-        ids = as_index_vector(indices)
+        ids = as_index_vector(indices, keyed=spec.keyed)
     except InvalidDTypeError:
         check_order(where, indices, values, spec.dtype)
         raise
@@ -135,7 +135,8 @@ def check_sparse(
     if shape is not None:
         dims = as_dims("grad_shape", shape, unknown=(None, -1))
         _check_grad_shape(where, spec.shape, dims)  # 6, 7
-    _check_range(where, ids, _known_rows(spec.shape, dims))  # 8, 9
+    if not spec.keyed:
+        _check_range(where, ids, _known_rows(spec.shape, dims))  # 8, 9
     row_shape = array.shape[1:]
     if not 0 < array.size <= _SURELY_FITS:
         _check_size(where, spec, array.shape)
@@ -162,7 +163,7 @@ def plain_sparse(spec: SparseSpec, indices: Any, values: Any) -> CheckedSparse |
         return None
     if not indices.flags.c_contiguous or not indices.flags.aligned:
         return None
-    if not _in_range(indices, _known_rows(declared, None)):
+    if not spec.keyed and not _in_range(indices, _known_rows(declared, None)):
         return None
     return CheckedSparse(indices, values, shape[1:], borrowed=True)
 

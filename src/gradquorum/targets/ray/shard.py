@@ -14,7 +14,7 @@ from gradquorum.core.errors import ClosedError, GradQuorumError, ResourceExhaust
 from gradquorum.core.host.reducers import make_reducers
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.values.norms import p_norm
-from gradquorum.tables.table_set import Wanted, norm_of, split
+from gradquorum.tables.table_set import norm_of, split
 from gradquorum.targets.ray.cluster import actor_id, find_actor, runtime_context
 from gradquorum.targets.ray.protocol.codec import unpack_plans, unpack_rows
 from gradquorum.targets.ray.protocol.messages import Entry, Failure, Key, Plan, RollbackPoint, Rows, Stamp, Void
@@ -112,8 +112,8 @@ class Shard:
 
     # Parameters
 
-    async def lookup(self, ids: Wanted, stamp: Stamp, timeout: float | None, waits_for_maker: bool) -> Any:
-        return await self.on_tables(ShardTables.lookup, ids, stamp, timeout, waits_for_maker)
+    async def lookup(self, request: tuple[Any, ...], stamp: Stamp, timeout: float | None, waits_for_maker: bool) -> Any:
+        return await self.on_tables(ShardTables.lookup, request, stamp, timeout, waits_for_maker)
 
     async def update(self, order: Order, freed: Sequence[Key]) -> Failure | Void | None:
         """Merge a round, step the tables by it and free rows, without letting any other call in between."""
@@ -128,6 +128,16 @@ class Shard:
         finally:
             await self.free(freed)
         return None
+
+    async def reserve(self, incarnation: int, plans: Sequence[Plan]) -> Any:
+        """Get the memory that keyed tables may need for a round, before any shard writes a row."""
+        if incarnation != self._incarnation:
+            return Void("a shard was restarted")
+        counts = {}
+        for plan in plans:
+            held = [one for entry in plan.entries if (one := self._find(plan.member, entry)) is not None]
+            counts[self._names[plan.member]] = sum(len(one.indices if type(one) is Rows else one) for one in held)
+        return await self.on_tables(ShardTables.reserve, counts)
 
     async def norm(self, incarnation: int, plans: Sequence[Plan]) -> Any:
         """Return the norm of this shard's part of a merged round."""

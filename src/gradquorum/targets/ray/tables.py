@@ -16,8 +16,8 @@ from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.system.memory import available_bytes
 from gradquorum.tables import checkpoint
 from gradquorum.tables.folder import History
-from gradquorum.tables.table import Part
-from gradquorum.tables.table_set import TableSet, Wanted
+from gradquorum.tables.table import Part, Table
+from gradquorum.tables.table_set import TableSet
 from gradquorum.targets.ray.protocol.messages import Stamp
 from gradquorum.targets.ray.protocol.parameters import Layout, Order, TableStatus, Version
 
@@ -71,9 +71,9 @@ class ShardTables:
     # Workers
 
     async def lookup(
-        self, ids: Wanted, stamp: Stamp, timeout: float | None, waits_for_maker: bool
-    ) -> tuple[Version, dict[str, NDArray[Any]]]:
-        """Return rows, once the update with that stamp is made.
+        self, request: tuple[Any, ...], stamp: Stamp, timeout: float | None, waits_for_maker: bool
+    ) -> tuple[Version, Any]:
+        """Call a method that reads the `TableSet`, given with its arguments, once the update with that stamp is made.
 
         With `waits_for_maker` it also waits while tables are being loaded, or are lost and will be.
         """
@@ -86,7 +86,7 @@ class ShardTables:
                 raise DeadlineExceededError(
                     f"lookup: shard {self._index} is still being updated or restored after {timeout} s", have=0, need=1
                 ) from None
-        return self._whole(), self._allocated().lookup(ids)
+        return self._whole(), request[0](self._allocated(), *request[1:])
 
     def _must_wait(self, stamp: Stamp, waits_for_maker: bool) -> bool:
         status = self.status
@@ -128,6 +128,11 @@ class ShardTables:
                     f"optimizer: {name}: row_update raised {error!r}; the round is kept"
                 ) from None
 
+    async def reserve(self, counts: Mapping[str, int]) -> None:
+        """Get the memory for so many more ids of some tables."""
+        for name, count in counts.items():
+            self._allocated()[name].reserve(count)
+
     async def get_status(self) -> TableStatus:
         return self.status
 
@@ -164,7 +169,7 @@ class ShardTables:
                     f"already, got {layout[name].kind}; close those first, or make another group"
                 )
         for name, table in self._allocated().items():
-            table.layout = layout[name]
+            table.layout = table.layout._replace(optimizer=layout[name].optimizer)
         if maker not in self._makers:
             self._makers[maker] = asyncio.ensure_future(self._leave_with(maker, keepalive[0]))
         self._set(is_closed=False, is_recoverable=is_recoverable)
@@ -196,6 +201,7 @@ class ShardTables:
         """Return so many of a table's ids with their columns, from a slot on, and its number of updates."""
         self._whole()
         table = self._allocated()[name]
+        assert isinstance(table, Table)
         part = table.part(slice(min(first, len(table)), min(first + num_rows, len(table))))
         return {column: array.copy() for column, array in part.items()}, table.num_updates
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
 import msgspec
@@ -128,6 +129,7 @@ def to_spec(spec: RoundSpec) -> m.Spec:
             to_text(member.dtype.name),
             member.shape,
             to_text(member.reduction_type),
+            member.keyed,
         )
         for name, member in spec.members.items()
     )
@@ -150,7 +152,7 @@ def from_spec(spec: m.Spec) -> RoundSpec:
         raise InvalidArgumentError("members: expected at least one")
     members: dict[str, SparseSpec | DenseSpec] = {}
     for member in spec.members:
-        kind = SparseSpec if member.sparse else DenseSpec
+        kind: Any = functools.partial(SparseSpec, keyed=member.keyed) if member.sparse else DenseSpec
         reduction: Any = from_text(member.reduction_type)
         members[from_text(member.name)] = kind(from_text(member.dtype), member.shape, reduction)
     return RoundSpec(from_text(spec.kind), members, Options(staleness=from_words(spec.staleness), **spec.options))

@@ -55,7 +55,7 @@ class Part(_Message):
 Parts = Annotated[tuple[Part, ...], Meta(max_length=MAX_MEMBERS)]
 
 
-class MemberSpec(_Message):
+class MemberSpec(_Message, omit_defaults=True):
     """One member of a round."""
 
     name: Text
@@ -63,6 +63,7 @@ class MemberSpec(_Message):
     dtype: Annotated[bytes, Meta(max_length=32)]
     shape: Annotated[tuple[Size | None, ...], Meta(max_length=64)]
     reduction_type: Annotated[bytes, Meta(max_length=32)]
+    keyed: bool = False
 
 
 class Spec(_Message):

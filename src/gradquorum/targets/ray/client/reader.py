@@ -20,11 +20,12 @@ from gradquorum.core.errors import (
     parameters_lost,
 )
 from gradquorum.core.system.clock import Deadline, monotonic
+from gradquorum.tables.keyed import KeyedRows
 from gradquorum.tables.optimizers import RowOptimizer
-from gradquorum.tables.settings import TableSpec
-from gradquorum.tables.share import Share
-from gradquorum.tables.table import TableLayout, as_matrix, slices
-from gradquorum.tables.table_set import Wanted
+from gradquorum.tables.settings import Keying, TableSpec
+from gradquorum.tables.share import Share, slices
+from gradquorum.tables.table import TableLayout, as_matrix
+from gradquorum.tables.table_set import TableSet, Wanted
 from gradquorum.tables.view import AbstractReader, Rows
 from gradquorum.targets.coalescing import is_coalesced
 from gradquorum.targets.ray.client.calls import Caller, raise_unless_lost
@@ -51,11 +52,11 @@ class Placement(NamedTuple):
     """The shard of each dense member."""
     bounds: tuple[int, ...] | None
 
-    def layout(self, shard: int, optimizers: Mapping[str, RowOptimizer]) -> Layout:
+    def layout(self, shard: int, optimizers: Mapping[str, RowOptimizer], keyings: Mapping[str, Keying]) -> Layout:
         """Return the tables of a shard: its share of each sparse member, and some dense ones whole."""
         share = Share(shard, len(self.shard_names), self.bounds)
         return {
-            name: TableLayout(spec, optimizers[name], Share() if name in self.homes else share)
+            name: TableLayout(spec, optimizers[name], Share() if name in self.homes else share, keyings.get(name))
             for name, spec in self.tables.items()
             if self.homes.get(name, shard) == shard
         }
@@ -101,11 +102,12 @@ class ShardReader(AbstractReader):
         except GradQuorumError:
             return self.last_step
 
-    def lookup(self, ids: Wanted, timeout: float | None) -> Rows:
+    def lookup(self, ids: Wanted, timeout: float | None, draws_missing: bool = True) -> Rows:
         tables, deadline = self._placement.tables, Deadline(timeout)
         large = [name for name, wanted in ids.items() if wanted is None and self._is_large(name)]
         while True:
-            arrays, versions = self._fetch({name: one for name, one in ids.items() if name not in large}, deadline)
+            small = {name: one for name, one in ids.items() if name not in large}
+            arrays, versions = self._fetch(small, deadline, draws_missing)
             for name in large:
                 arrays[name] = np.empty(tables[name].shape, tables[name].dtype.name)
                 for piece in self._placement.pieces(name, len(arrays[name])):
@@ -115,11 +117,31 @@ class ShardReader(AbstractReader):
                 self.last_step = step = min(version.step for version in versions)
                 return Rows({name: arrays[name] for name in ids}, step)
 
+    def export_rows(self, name: str, since: int | None) -> KeyedRows:
+        shape, dtype = self._placement.tables[name]
+        while True:
+            versions, each = zip(*self._ask_all(TableSet.export_ids, name, since), strict=True)
+            ids, last = np.concatenate([one.ids for one in each]), np.concatenate([one.last for one in each])
+            order, rows, seen = ids.argsort(), np.empty((len(ids), *shape[1:]), dtype.name), set(versions)
+            for piece in self._placement.pieces(name, len(ids)):
+                found, more = self._fetch({name: ids[order[piece]]}, Deadline(None))
+                rows[piece], seen = found[name], seen | more
+            if len({version.generation for version in seen}) == 1:  # else a load came between
+                return KeyedRows(ids[order], rows, last[order], min(one.clock for one in each), each[0].evict_after)
+
+    def num_rows(self, name: str) -> int:
+        return sum(count for _, count in self._ask_all(TableSet.num_rows, name))
+
+    def _ask_all(self, *request: Any) -> list[tuple[Version, Any]]:
+        return list(self._ask(dict.fromkeys(range(len(self._shards)), request), Deadline(None)).values())
+
     def _is_large(self, name: str) -> bool:
         shape, dtype = self._placement.tables[name]
         return math.prod(shape) * dtype.itemsize > _PIECE_BYTES
 
-    def _fetch(self, ids: Wanted, deadline: Deadline) -> tuple[dict[str, NDArray[Any]], set[Version]]:
+    def _fetch(
+        self, ids: Wanted, deadline: Deadline, draws_missing: bool = True
+    ) -> tuple[dict[str, NDArray[Any]], set[Version]]:
         """Return rows, and the versions that they are from."""
         placement = self._placement
         requests: dict[int, dict[str, Any]] = {}
@@ -135,7 +157,8 @@ class ShardReader(AbstractReader):
             routes[name] = placement.route(name, distinct), inverse
             for shard, positions in routes[name][0]:
                 requests.setdefault(shard, {})[name] = distinct[positions]
-        answers = self._ask(requests or {0: {}}, deadline)
+        calls = {shard: (TableSet.lookup, one, draws_missing) for shard, one in (requests or {0: {}}).items()}
+        answers = self._ask(calls, deadline)
         arrays = {}
         for name, (route, inverse) in routes.items():
             shape, wanted = placement.tables[name].shape, ids[name]
@@ -156,8 +179,11 @@ class ShardReader(AbstractReader):
                 rows[positions] = part
         return rows if inverse is None else get_engine(self._engine).gather_rows(rows, inverse, 1)
 
-    def _ask(self, requests: dict[int, dict[str, Any]], deadline: Deadline) -> dict[int, tuple[Version, Any]]:
-        """Return the answers of shards, all of one generation; ask again while a shard is restarted or loaded."""
+    def _ask(self, requests: dict[int, tuple[Any, ...]], deadline: Deadline) -> dict[int, tuple[Version, Any]]:
+        """Have shards call a method of their `TableSet`, given with its arguments, and return the answers.
+
+        They are all of one generation: it asks again while a shard is restarted or loaded.
+        """
         from ray.exceptions import GetTimeoutError, RayError
 
         caller, give_up_at = self._caller, math.inf

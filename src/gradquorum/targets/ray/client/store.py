@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from gradquorum.core.errors import (
     ClosedError,
     GradQuorumError,
+    InvalidArgumentError,
     ParametersClosedError,
     ParametersLostError,
     UnavailableError,
@@ -128,6 +129,10 @@ class ShardStore(AbstractStore):
     def __init__(
         self, target: AbstractTarget, client: Client, taker: Taker, spec: RoundSpec, settings: Settings
     ) -> None:
+        if settings.keyings and client.bounds is not None:
+            raise InvalidArgumentError(
+                f"group: expected a Target without bounds=, as {list(settings.keyings)} are keyed, and have no size"
+            )
         self._target, self._client, self._taker, self._settings = target, client, taker, settings
         name, shards, members = client.shared_name, client.shards, spec.members
         self._placement = Placement(
@@ -138,7 +143,7 @@ class ShardStore(AbstractStore):
             client.bounds,
         )
         optimizers = {member: replace(optimizer, lr=0.0) for member, optimizer in settings.optimizers.items()}
-        layouts = [self._placement.layout(shard, optimizers) for shard in range(len(shards))]
+        layouts = [self._placement.layout(shard, optimizers, settings.keyings) for shard in range(len(shards))]
         self._maker = _Maker(name, shards, layouts, settings.folder is not None)
         self.reader = ShardReader(self._placement, shards, spec.options.engine, waits_for_maker=False)
         self._lock = new_rlock()
@@ -281,15 +286,15 @@ class ShardStore(AbstractStore):
 
     # Reading and writing
 
-    def lookup(self, ids: Wanted, timeout: float | None) -> Rows:
-        return self._recovering(functools.partial(self.reader.lookup, ids, timeout), None)
+    def lookup(self, ids: Wanted, timeout: float | None, draws_missing: bool = True) -> Rows:
+        return self._recovering(functools.partial(self.reader.lookup, ids, timeout, draws_missing), None)
 
-    def export(self, name: str) -> NDArray[Any]:
-        def export() -> NDArray[Any]:
+    def between_updates(self, read: Callable[[], R]) -> R:
+        def paused() -> R:
             with self._paused():
-                return self.reader.lookup({name: None}, None)[name]
+                return read()
 
-        return self._recovering(export)
+        return self._recovering(paused)
 
     def update(self, num_required: int, timeout: float | None) -> Update:
         optimizers, max_norm = self._settings.optimizers, self._settings.max_norm
@@ -324,6 +329,9 @@ class ShardStore(AbstractStore):
     def _assign(self, name: str, ids: NDArray[np.int64] | None, rows: NDArray[Any]) -> None:
         if ids is not None:
             ids, rows = ids.ravel(), rows.reshape(ids.size, *rows.shape[ids.ndim :])
+        if ids is not None and self._settings.tables[name].is_keyed:  # on all shards, before any is written
+            counts = {shard: ({name: len(ids[at])},) for shard, at in self._placement.route(name, ids)}
+            self._maker.ask_some(ShardTables.reserve, counts)
         for piece in self._placement.pieces(name, len(rows)):
             some = np.arange(piece.start, piece.stop) if ids is None else ids[piece]
             route = self._placement.route(name, some)

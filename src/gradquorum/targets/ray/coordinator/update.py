@@ -136,6 +136,10 @@ class UpdateHandler:
             arguments = ShardTables.try_steps, {name: steps[name].rate for name in names.values()}
             if await self._ask_shards(lambda _, shard: shard.on_tables.remote(*arguments)) is None:
                 return recovery.void()
+        if keyed := [plan for plan in plans if self._members[plan.member][1].keyed]:
+            incarnation = recovery.incarnation
+            if await self._ask_shards(lambda _, shard: shard.reserve.remote(incarnation, keyed)) is None:
+                return recovery.void()
         if request.max_norm is not None:
             incarnation = recovery.incarnation
             norms = await self._ask_shards(lambda _, shard: shard.norm.remote(incarnation, plans))

@@ -1,0 +1,61 @@
+"""`load_tables`: a checkpoint of `Parameters`, opened only to be read."""
+
+from __future__ import annotations
+
+import os
+
+import numpy as np
+
+from gradquorum.api.parameters import Parameters, memory_for, read_only
+from gradquorum.core.inputs.specs import Options
+from gradquorum.core.system.memory import available_bytes
+from gradquorum.tables import checkpoint
+from gradquorum.tables import folder as folders
+from gradquorum.tables.settings import TableSpec, check_folder
+from gradquorum.tables.table import TableLayout
+from gradquorum.tables.view import TableView
+from gradquorum.targets.store import check_fit
+
+
+def load_tables(folder: str | os.PathLike[str]) -> Parameters:
+    """Return the tables of any checkpoint of `Parameters`, to evaluate or serve them. It needs no group.
+
+    The result is a handle that only reads: it has `lookup`, `export`, `export_rows`, `num_rows` and `step`. It holds
+    the rows, but not the optimizer's state, and does not follow later saves. Threads and forked children may share it.
+
+    Args:
+        folder: one that `Parameters` have saved to, on any target and with any number of shards.
+
+    Raises:
+        InvalidArgumentError: it has no checkpoint, or a damaged one.
+        ResourceExhaustedError: the rows do not fit into memory.
+        OSError: it could not be read.
+
+    Example:
+        >>> import tempfile, gradquorum as gq
+        >>> group = gq.AccumulatorGroup({"user": gq.SparseSpec("float32", (None, 2), keyed=True)})
+        >>> params = gq.Parameters(group, gq.optim.Adagrad())
+        >>> params.assign("user", [-7], [[1.0, 2.0]])
+        >>> with tempfile.TemporaryDirectory() as folder:
+        ...     params.save(folder)
+        ...     tables = gq.load_tables(folder)
+        >>> tables.lookup({"user": [-7, 8]})["user"].tolist()
+        [[1.0, 2.0], [0.0, 0.0]]
+    """
+    with memory_for("the tables"):
+        return _load(check_folder("folder", folder))
+
+
+@folders.waiting_for_lock
+def _load(folder: str) -> Parameters:
+    with folders.opened(folder, None) as manifest:
+        layouts = {
+            name: TableLayout(TableSpec(saved.shape, np.dtype(saved.dtype)), keying=saved.keying)
+            for name, saved in manifest.tables.items()
+        }
+        check_fit(sum(layout.num_bytes for layout in layouts.values()), available_bytes())
+        view = TableView(layouts, Options())
+        checkpoint.verify_tables(view.tables, folder, manifest)
+        checkpoint.load_tables(view.tables, folder, manifest)
+    view.freeze(manifest.step)
+    return read_only(Parameters, {name: layout.spec for name, layout in layouts.items()}, view)

@@ -1,0 +1,83 @@
+"""The index of keyed tables and the drawing of rows, in NumPy. ``cpp/include/gradquorum/keyed.hpp`` has the layout."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+ID, LAST, PLACE = range(3)
+"""The columns of the entries."""
+_GOLDEN = np.uint64(0x9E3779B97F4A7C15)
+_HALF, _LOW = np.uint64(32), np.uint64(0xFFFFFFFF)
+
+
+def _mix(bits: NDArray[Any]) -> NDArray[np.uint64]:
+    """Scramble counters in place with the output function of SplitMix64 (Steele, Lea and Flood, 2014)."""
+    for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
+        bits ^= bits >> np.uint64(shift)
+        bits *= np.uint64(factor)
+    bits ^= bits >> np.uint64(31)
+    return bits
+
+
+def random_bits(key: int, ids: NDArray[np.int64], width: int) -> NDArray[np.uint64]:
+    """Return 64 bits for each id and column, `[len(ids), width]`, that depend on nothing else but the key."""
+    rows = _mix(ids.astype(np.uint64) * _GOLDEN + np.uint64(key))
+    return _mix(rows[:, None] + np.arange(1, width + 1, dtype=np.uint64) * _GOLDEN)
+
+
+def fractions(integers: NDArray[Any], num_bits: int) -> NDArray[np.float64]:
+    """Return integers of so many bits as numbers from 0 to below 1."""
+    return integers.view(np.int64) * np.float64(2.0**-num_bits)
+
+
+def uniform(bits: NDArray[np.uint64], low: float, span: float) -> NDArray[np.float64]:
+    """Return numbers from `low` to below ``low + span``."""
+    return fractions(bits >> np.uint64(11), 53) * span + low
+
+
+def _searches(cells: NDArray[np.int64], salt: int, ids: NDArray[np.int64]) -> tuple[Any, Any]:
+    """Return the upper half of each id's hash, and the cell at which its search begins."""
+    hashes = _mix(ids.astype(np.uint64) + np.uint64(salt))
+    return hashes >> _HALF, (hashes >> np.uint64(65 - len(cells).bit_length())).astype(np.intp)
+
+
+def find_keys(
+    cells: NDArray[np.int64], salt: int, entries: NDArray[np.int64], ids: NDArray[np.int64], oldest: int
+) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    """Do what `AbstractEngine.find_keys` does."""
+    (tags, at), open_ = _searches(cells, salt, ids), np.arange(len(ids))
+    numbers, places = np.full(len(ids), -1), np.zeros(len(ids), np.int64)
+    for _ in range(len(cells)):
+        if not len(open_):
+            break
+        words = cells[at].view(np.uint64)
+        found = (words & _LOW).view(np.int64) - 1
+        is_hit = (words >> _HALF == tags[open_]) & (found >= 0) & (found < len(entries))
+        is_hit[is_hit] = entries[found[is_hit], ID] == ids[open_[is_hit]]
+        numbers[open_[is_hit]] = found[is_hit]
+        goes_on = ~is_hit & (words != 0)
+        open_, at = open_[goes_on], (at[goes_on] + 1) % len(cells)
+    known = np.flatnonzero(numbers >= 0)
+    live = known[entries[numbers[known], LAST] >= oldest]
+    places[live] = entries[numbers[live], PLACE]
+    return numbers, places
+
+
+def add_keys(cells: NDArray[np.int64], salt: int, ids: NDArray[np.int64], numbers: NDArray[np.int64]) -> None:
+    """Do what `AbstractEngine.add_keys` does. Ids that collide may get other cells than natively."""
+    if len(numbers) and not 0 <= numbers.min() <= numbers.max() < _LOW:
+        raise IndexError("an entry's number does not fit a cell")
+    tags, at = _searches(cells, salt, ids)
+    words = (tags << _HALF).view(np.int64) | (numbers + 1)
+    for _ in range(len(cells)):
+        if not len(words):
+            return
+        empty = np.flatnonzero(cells[at] == 0)
+        placed = empty[np.unique(at[empty], return_index=True)[1]]
+        cells[at[placed]] = words[placed]
+        words, at = np.delete(words, placed), (np.delete(at, placed) + 1) % len(cells)
+    if len(words):
+        raise IndexError("the index is full")

@@ -1,0 +1,260 @@
+"""A table whose ids are any 64 bits. It grows with the ids that it admits, and forgets those that stay away.
+
+An id's fate depends only on its own history in the merged gradients, so neither shards nor sweeps nor checkpoints can
+change a bit. ``docs/keyed.md`` has the rules.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gradquorum.core.engine.interface import AbstractEngine
+from gradquorum.core.engine.row_updates import RowUpdate
+from gradquorum.core.errors import ClosedError
+from gradquorum.core.system.growing import GrowingFile
+from gradquorum.core.system.memfd import MemoryHandle
+from gradquorum.core.system.signals import HeldSignals
+from gradquorum.tables import key_index
+from gradquorum.tables.initializers import DISTRIBUTIONS, draw_into, key_of
+from gradquorum.tables.key_index import Ints, KeyIndex
+from gradquorum.tables.optimizers import RowOptimizer
+from gradquorum.tables.settings import Keying
+from gradquorum.tables.table import AbstractTable, TableLayout, as_matrix
+
+R = TypeVar("R")
+
+_CLOCK, _EVICT_AFTER, _DISTRIBUTION, _KEY, _ARGUMENTS = range(key_index.NUM_WORDS, key_index.NUM_WORDS + 5)
+"""The file's words: all that a reader in another process needs. There are two arguments."""
+_NEVER = -(2**63)
+
+
+class KeyedRows(NamedTuple):
+    """Rows of a keyed table, by ascending id: all of them, or an increment. The arrays belong to the caller.
+
+    A receiver of increments stores each row with its `last`, and then forgets the ids for which
+    ``clock - last >= evict_after``. That leaves it with exactly the trainer's table.
+
+    Attributes:
+        ids: int64 `[n]`.
+        rows: `[n, *row]`.
+        last: int64 `[n]`: the table's clock right after each id was last updated or assigned.
+        clock: the table's number of updates. It is the `since` of the next increment.
+        evict_after: the table's setting; None if it forgets nothing.
+    """
+
+    ids: Ints
+    rows: NDArray[Any]
+    last: Ints
+    clock: int
+    evict_after: int | None
+
+
+class KeyedTable(AbstractTable):
+    """One thread at a time may write it, in the process that made it. Reads need no lock, in any thread or process.
+
+    Attributes:
+        handle: by which another process of this machine makes a table that reads this one.
+    """
+
+    def __init__(self, layout: TableLayout, engine: AbstractEngine, handle: MemoryHandle | None = None) -> None:
+        """Make an empty table, or with a `handle` one that reads another's; that needs only the spec of the layout."""
+        super().__init__(layout, engine)
+        self._file = GrowingFile(handle)
+        self.handle, self._words, self._writer = self._file.handle, self._file.words, 0 if handle else os.getpid()
+        self._index, self._widths = KeyIndex(self._file, engine, is_new=handle is None), layout.widths
+        self._num_announced = 0
+        if layout.keying is not None and handle is None:
+            self.clear(layout.keying)
+
+    @property
+    def clock(self) -> int:
+        """The number of its updates."""
+        return int(self._words[_CLOCK])
+
+    @property
+    def keying(self) -> Keying:
+        """Its settings; only the writer has them."""
+        assert self.layout.keying is not None
+        return self.layout.keying
+
+    def _oldest(self) -> int:
+        """Return the least `last` of an id that is still there."""
+        evict_after = int(self._words[_EVICT_AFTER])
+        return self.clock - evict_after + 1 if evict_after else _NEVER
+
+    def _columns(self, length: int | None = None, *, reserve: bool = False) -> list[NDArray[Any]]:
+        """Return the rows and the optimizer's state, by slot."""
+        get, length = self._file.reserve if reserve else self._file.array, length or self._index.slots.end
+        dtype, widths = self.layout.spec.dtype, enumerate(self._widths.values(), key_index.NUM_REGIONS)
+        return [get(region, dtype, (width,), length) for region, width in widths]
+
+    def _draw(self, ids: Ints, rows: NDArray[Any], slots: Ints) -> None:
+        kind, key = DISTRIBUTIONS[self._words[_DISTRIBUTION]], int(self._words[_KEY]) % 2**64
+        if kind is None:
+            rows[slots] = 0
+        elif len(ids):
+            initializer = kind(*self._words[_ARGUMENTS : _ARGUMENTS + 2].view(np.float64).tolist())
+            draw_into(initializer, self._engine, key, ids, rows, slots)
+
+    # Reading
+
+    def _read(self, read: Callable[[], R]) -> R:
+        """Repeat a read until no entry or slot has been used again during it."""
+        while True:
+            version, result = self._index.version, read()
+            if version == self._index.version:
+                return result
+
+    def _gather(self, places: Ints) -> NDArray[Any]:
+        """Return the rows of places, and zeros for those that have none."""
+        rows = self._columns()[0]
+        return self._engine.gather_rows(rows, np.clip(places, 0, len(rows) - 1), 1)
+
+    def __len__(self) -> int:
+        return self._read(lambda: sum(int((one[3] > 0).sum()) for one in self._index.scan(self._oldest())))
+
+    def lookup(self, ids: NDArray[np.int64] | None, draws_missing: bool = True) -> NDArray[Any]:
+        assert ids is not None
+        flat = ids.ravel()
+
+        def read() -> tuple[Ints, NDArray[Any]]:
+            places = self._index.find(flat, self._oldest())[1]
+            return places, self._gather(places)
+
+        places, rows = self._read(read)
+        if draws_missing and self._words[_DISTRIBUTION]:
+            missing = np.flatnonzero(places <= 0)
+            self._draw(flat[missing], rows, missing)
+        return rows.reshape(ids.shape + self.layout.spec.shape[1:])
+
+    def export_rows(self, since: int | None, *, with_rows: bool = True) -> KeyedRows:
+        """Return the rows whose last update is at least `since`; without them, rows of no numbers."""
+
+        def read() -> KeyedRows:
+            clock, found = self.clock, [np.empty((3, 0), np.int64)]  # first: what is newer comes again next time
+            for _, *columns in self._index.scan(max(self._oldest(), _NEVER if since is None else since)):
+                found.append(np.stack(columns)[:, columns[2] > 0])
+            each = np.concatenate(found, axis=1)
+            ids, last, places = each.take(each[0].argsort(), axis=1)
+            rows = (
+                self._gather(places).reshape(len(ids), *self.layout.spec.shape[1:])
+                if with_rows
+                else np.empty((len(ids), 0))
+            )
+            return KeyedRows(ids, rows, last, clock, int(self._words[_EVICT_AFTER]) or None)
+
+        return self._read(read)
+
+    # Writing
+
+    @contextlib.contextmanager
+    def _writing(self) -> Iterator[None]:
+        if os.getpid() != self._writer:
+            raise ClosedError("a keyed table is changed only by the process that made it, and this is another; copy it")
+        with HeldSignals() as signals:
+            signals.hold()
+            yield
+
+    def reserve(self, count: int) -> None:
+        with self._writing():
+            self._reserve(count)
+
+    def _reserve(self, count: int) -> None:
+        self._index.reserve(count, self._oldest(), forgets=self.keying.evict_after is not None)
+        self._columns(self._index.slots.end_after(count), reserve=True)
+
+    def _find_for_write(self, ids: Ints) -> tuple[Ints, Ints]:
+        self._reserve(len(ids))
+        return self._index.find(ids, self._oldest())
+
+    def _admit(self, places: Ints, at: NDArray[np.intp]) -> list[NDArray[Any]]:
+        """Give the ids at some positions slots with fresh state, and return the columns."""
+        places[at] = slots = self._index.slots.take(len(at))
+        columns, optimizer = self._columns(), self.layout.optimizer
+        for state in columns[1:]:
+            state[slots] = optimizer.initial_state if optimizer else 0
+        return columns
+
+    def update(self, step: RowUpdate, ids: NDArray[np.int64] | None, values: NDArray[Any], threads: int | None) -> None:
+        assert ids is not None
+        with self._writing():
+            numbers, places = self._find_for_write(ids)
+            places -= places <= 0  # one more update has held those without a row
+            admitted = np.flatnonzero(places <= -self.keying.admit_after)
+            rows, *state = self._admit(places, admitted)
+            self._draw(ids[admitted], rows, places[admitted])
+            stepped = slice(None) if self.keying.admit_after == 1 else places > 0
+            self._engine.update_rows(step, rows, tuple(state), places[stepped], as_matrix(values)[stepped], threads)
+            self._index.put(ids, numbers, places, self.clock + 1)
+            self._words[_CLOCK] += 1
+            self.num_updates += 1
+
+    def assign(self, ids: NDArray[np.int64] | None, rows: NDArray[Any]) -> None:
+        assert ids is not None
+        distinct, from_end = np.unique(ids.ravel()[::-1], return_index=True)  # of repeated ids the last counts
+        rows = rows.reshape(ids.size, self._widths["rows"])[ids.size - 1 - from_end]
+        self._put({"ids": distinct, "rows": rows, "last": np.full(len(distinct), self.clock)})
+
+    def restore(self, part: Mapping[str, NDArray[Any]]) -> None:
+        ours = self.layout.share.find(part["ids"])
+        self._put({name: array[ours] for name, array in part.items()})
+
+    def _put(self, part: Mapping[str, NDArray[Any]]) -> None:
+        """Write distinct `ids` with their `last`, and with `counts` or any columns. Others stay, or are fresh."""
+        ids = np.ascontiguousarray(part["ids"])
+        with self._writing():
+            numbers, places = self._find_for_write(ids)
+            if "counts" in part:
+                places = -part["counts"]
+            else:
+                for name, column in zip(self._widths, self._admit(places, np.flatnonzero(places <= 0)), strict=True):
+                    if name in part:
+                        column[places] = part[name]
+            self._index.put(ids, numbers, places, part["last"])
+
+    def parts(self, num_rows: int) -> Iterator[dict[str, NDArray[Any]]]:
+        """Yield copies: `ids` and `last` with all columns, and for ids without a row `ids`, `last` and `counts`."""
+        for _, ids, last, places in self._index.scan(self._oldest(), max(num_rows, 1)):
+            if (at := places > 0).any():
+                columns = zip(self._widths, self._columns(), strict=True)
+                yield {"ids": ids[at], "last": last[at], **{name: array[places[at]] for name, array in columns}}
+            if (at := places < 0).any():
+                yield {"ids": ids[at], "last": last[at], "counts": -places[at]}
+
+    def reserve_anew(self, num_ids: int, num_rows: int) -> None:
+        """Get the memory for `clear` and then restoring so many ids, so many of them with rows. Nothing changes."""
+        with self._writing():
+            self._index.reserve_anew(num_ids)
+            self._columns(1 + num_rows, reserve=True)
+            self._num_announced = num_ids
+
+    def clear(self, keying: Keying, clock: int = 0) -> None:
+        """Forget all ids, and take other settings and another clock."""
+        with self._writing():
+            self._index.clear(self._num_announced)
+            self._num_announced = 0
+            self._columns(reserve=True)
+            self.layout = self.layout._replace(keying=keying)
+            kind = [one and one.__name__ for one in DISTRIBUTIONS].index(keying.distribution)
+            self._words[_CLOCK:_KEY] = clock, keying.evict_after or 0, kind
+            self._words[_KEY : _KEY + 1].view(np.uint64)[:] = key_of(keying.seed, keying.member)
+            self._words[_ARGUMENTS : _ARGUMENTS + 2].view(np.float64)[:] = keying.arguments
+
+    def reset_state(self, optimizer: RowOptimizer | None) -> None:
+        """Give all rows the fresh state of another optimizer, or none. If memory runs out, it has none."""
+        with self._writing():
+            for region in range(1, len(self._widths)):
+                self._file.release(key_index.NUM_REGIONS + region)
+            for one in None, optimizer:
+                layout = self.layout._replace(optimizer=one)
+                for region, width in enumerate(layout.widths.values(), key_index.NUM_REGIONS):
+                    self._file.reserve(region, layout.spec.dtype, (width,), self._index.slots.end)
+                self.layout, self._widths = layout, layout.widths
+            for state in self._columns()[1:] if optimizer and optimizer.initial_state else ():
+                state.fill(optimizer.initial_state if optimizer else 0)

@@ -1,0 +1,227 @@
+"""Keyed members of `Parameters` on every target, beside two oracles: a dict, and the fixed table (docs/keyed.md)."""
+
+import pickle
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+import gradquorum as gq
+from gradquorum.optim import SGD, Adagrad, RowWiseAdagrad, SparseAdam
+from gradquorum.tables import key_index
+from tests.support import TIMEOUT, is_on_ray
+
+KEYED = {"emb": gq.SparseSpec("float64", (None, 2), "SUM", keyed=True)}
+INIT = gq.init.Uniform(-1, 1)
+IDS = [0, -1, 1, 2**63 - 1, -(2**63), 2**62 + 1, 2**62 + 2, *range(100, 125)]
+
+
+def step(params, ids, value=1.0, name="emb"):
+    assert params._group.apply({name: (ids, np.full((len(ids), 2), value))}, params.step)
+    params.update(1, timeout=TIMEOUT)
+
+
+class PlainTable:
+    """The rules of the manual with a dict, for Adagrad with a rate of 1 and a first state of 1."""
+
+    def __init__(self, admit_after, evict_after):
+        self.admit_after, self.evict_after, self.clock = admit_after, evict_after, 0
+        self.ids = {}
+
+    def drawn(self, id_):
+        return INIT.draw(3, "emb", np.array([id_]), 2)[0]
+
+    def update(self, ids):
+        self.clock += 1
+        for id_ in set(ids):
+            entry, gradient = self.ids.setdefault(id_, {"count": 0}), float(ids.count(id_))
+            entry.update(count=entry["count"] + 1, last=self.clock)
+            if "row" not in entry and entry["count"] >= self.admit_after:
+                entry.update(row=self.drawn(id_), sum=1.0)
+            if "row" in entry:
+                entry["sum"] += gradient**2
+                entry["row"] = entry["row"] - gradient / np.sqrt(entry["sum"])
+        self.ids = {
+            id_: one for id_, one in self.ids.items() if self.clock - one["last"] < (self.evict_after or np.inf)
+        }
+
+    def assign(self, ids):
+        for place, id_ in enumerate(ids):
+            entry = self.ids.setdefault(id_, {"count": 0})
+            entry.update(sum=entry.get("sum", 1.0), row=np.full(2, float(place)), last=self.clock)
+
+    def rows(self):
+        return {id_: (one["row"].tolist(), one["last"]) for id_, one in sorted(self.ids.items()) if "row" in one}
+
+
+def as_dict(exported):
+    return dict(
+        zip(exported.ids.tolist(), zip(exported.rows.tolist(), exported.last.tolist(), strict=True), strict=True)
+    )
+
+
+ACTIONS = st.tuples(
+    st.sampled_from(["update"] * 6 + ["assign", "save", "load", "send"]), st.lists(st.sampled_from(IDS), max_size=12)
+)
+
+
+@pytest.mark.arithmetic
+@pytest.mark.slow
+def test_table_follows_a_dict_and_a_receiver_of_increments_follows_the_table(make, tmp_path, monkeypatch):
+    monkeypatch.setattr(key_index, "_SWEEP_FROM", 2)
+    group = make.group(KEYED)
+
+    @settings(max_examples=4 if is_on_ray(group) else 20)
+    @given(st.integers(1, 3), st.none() | st.integers(1, 4), st.lists(ACTIONS, min_size=15, max_size=30))
+    def check(admit_after, evict_after, actions):
+        plain, saved, received, since = PlainTable(admit_after, evict_after), None, {}, None
+        options = {"init": INIT, "seed": 3, "admit_after": admit_after, "evict_after": evict_after}
+        with gq.Parameters(group, Adagrad(1.0, 0, 1), **options) as params:
+            for action, ids in [*actions, ("send", [])]:
+                if action == "update":
+                    step(params, ids), plain.update(ids)
+                elif action == "assign":
+                    params.assign("emb", ids, np.repeat(np.arange(len(ids), dtype=float), 2).reshape(-1, 2))
+                    plain.assign(ids)
+                elif action == "save":
+                    params.save(tmp_path)
+                    saved = pickle.dumps(plain)
+                    assert as_dict(gq.load_tables(tmp_path).export_rows("emb")) == plain.rows()
+                elif action == "load" and saved:
+                    params.load(tmp_path)
+                    plain, received, since = pickle.loads(saved), {}, None
+                elif action == "send":
+                    news = params.export_rows("emb", since)
+                    assert news.clock == plain.clock and (news.last >= (since or 0)).all()
+                    received, since = received | as_dict(news), news.clock
+                    limit = news.evict_after or np.inf
+                    received = {id_: one for id_, one in received.items() if news.clock - one[1] < limit}
+                    assert received == plain.rows() and params.num_rows("emb") == len(received)
+                rows = plain.rows()
+                expected = [rows[id_][0] if id_ in rows else plain.drawn(id_).tolist() for id_ in IDS]
+                assert params.lookup({"emb": IDS})["emb"].tolist() == expected
+
+    check()
+
+
+@pytest.mark.arithmetic
+@pytest.mark.parametrize(
+    ("optimizer", "init"),
+    [(SGD(0.1, 0.1), None), (Adagrad(0.1), INIT), (RowWiseAdagrad(0.1), INIT), (SparseAdam(0.1), gq.init.Normal(0, 1))],
+    ids=["SGD", "Adagrad", "RowWiseAdagrad", "SparseAdam"],
+)
+def test_without_admission_and_eviction_it_is_the_fixed_table_bit_for_bit(make, optimizer, init):
+    groups = (
+        make.group({"emb": gq.SparseSpec("float32", (None, 3, 2), keyed=True)}),
+        gq.AccumulatorGroup({"emb": gq.SparseSpec("float32", (3000, 3, 2))}),
+    )
+    rng = np.random.default_rng(0)
+    with (
+        gq.Parameters(groups[0], optimizer, init=init) as keyed,
+        gq.Parameters(groups[1], optimizer, init=init) as fixed,
+    ):
+        for number in range(6):
+            ids = rng.integers(3000, size=500)
+            for group, params in zip(groups, (keyed, fixed), strict=True):
+                group.apply({"emb": (ids, params.lookup({"emb": ids})["emb"] - 1)}, number)
+                params.update(1)
+        assert keyed.lookup({"emb": np.arange(3000)})["emb"].tobytes() == fixed.export("emb").tobytes()
+
+
+def test_lookup_adds_nothing_and_an_absent_id_reads_as_drawn_or_as_zeros(make, target):
+    with gq.Parameters(make.group(KEYED), SGD(1.0), init=INIT) as params:
+        readers = [params] if target == "local" else [params, pickle.loads(pickle.dumps(params))]
+        step(params, [-5])
+        first = INIT.draw(0, "emb", np.array([-5, 6]), 2)
+        for reader in readers:
+            assert reader.lookup({"emb": [[-5, 6]]})["emb"].tolist() == [[(first[0] - 1).tolist(), first[1].tolist()]]
+            assert reader.lookup({"emb": 6}, missing="zeros")["emb"].tolist() == [0, 0]
+            assert (reader.num_rows("emb"), reader.export_rows("emb").ids.tolist()) == (1, [-5])
+
+
+@pytest.mark.parametrize(
+    "ids", [[2**63, -1, 2**64 - 1], np.array([2**63, 2**64 - 1, 2**64 - 1], np.uint64)], ids=["list", "uint64"]
+)
+def test_unsigned_ids_mean_the_same_bits(make, ids):
+    with gq.Parameters(make.group(KEYED), SGD(1.0)) as params:
+        step(params, ids)
+        assert as_dict(params.export_rows("emb")) == {-(2**63): ([-1, -1], 1), -1: ([-2, -2], 1)}
+        assert params.lookup({"emb": [ids]})["emb"][0, :, 0].tolist() == [-1, -2, -2]
+
+
+def test_clock_counts_a_gradient_without_rows_but_neither_a_member_left_out_nor_the_step(make):
+    group = make.group(KEYED | {"other": KEYED["emb"]})
+    with gq.Parameters(group, SGD(1.0), evict_after={"emb": 2}) as params:
+        step(params, [7])
+        step(params, [7], name="other")
+        group.set_global_step(50)
+        group.apply({"emb": ([], [])}, 50)
+        params.update(1)
+        assert (params.export_rows("emb").clock, params.num_rows("emb")) == (2, 1)
+        step(params, [])
+        assert (params.num_rows("emb"), params.num_rows("other")) == (0, 1)
+
+
+def test_checkpoint_brings_its_own_seed_and_distribution(make, tmp_path, target):
+    with gq.Parameters(gq.AccumulatorGroup(KEYED), SGD(), init=gq.init.Normal(5, 1), seed=9) as other:
+        other.save(tmp_path / "first")
+        expected = other.lookup({"emb": IDS})["emb"].tolist()
+    with gq.Parameters(make.group(KEYED), SGD(), init=INIT) as params:
+        reader = params if target == "local" else pickle.loads(pickle.dumps(params))
+        params.load(tmp_path / "first")
+        params.save(tmp_path / "second")
+        assert reader.lookup({"emb": IDS})["emb"].tolist() == expected
+    assert gq.load_tables(tmp_path / "second").lookup({"emb": IDS})["emb"].tolist() == expected
+
+
+@pytest.mark.parametrize(
+    ("call", "words"),
+    [
+        (lambda params: params.lookup({"emb": [1.0]}), "emb: indices: expected integers"),
+        (lambda params: params.lookup({"emb": [2**64]}), "at most 64 bits"),
+        (lambda params: params.lookup({"emb": None}), "has no size; see export_rows"),
+        (lambda params: params.lookup({"emb": [1]}, missing="nan"), "missing: expected one of"),
+        (lambda params: params.export("emb"), "has no size"),
+        (lambda params: params.assign("emb", None, np.ones((1, 2))), "has no size"),
+        (lambda params: params.assign("emb", [1], np.ones((1, 3))), r"expected values of shape \[1, 2\]"),
+        (lambda params: params.export_rows("fixed"), "expected a keyed member"),
+        (lambda params: params.export_rows("emb", 0.5), "since"),
+        (lambda params: params._group.apply({"fixed": ([-1], [[1.0, 1.0]])}), "negative"),
+    ],
+)
+def test_bad_call_changes_nothing(make, call, words):
+    with gq.Parameters(make.group(KEYED | {"fixed": gq.SparseSpec("float64", (3, 2))}), SGD()) as params:
+        with pytest.raises(gq.InvalidArgumentError, match=words):
+            call(params)
+        assert (params.num_rows("emb"), params.num_rows("fixed")) == (0, 3)
+
+
+@pytest.mark.parametrize(
+    ("members", "options", "words"),
+    [
+        (KEYED, {"init": np.zeros((1, 2))}, "for a keyed table, got ndarray for 'emb'; .* assign them"),
+        (KEYED, {"admit_after": 0}, "admit_after: expected 1 or more"),
+        (KEYED, {"evict_after": 1.5}, "evict_after"),
+        (KEYED, {"evict_after": {"emd": 1}}, r"only for keyed members, which are \['emb'\]"),
+        ({"emb": gq.SparseSpec("float32", (5, 2))}, {"admit_after": 2}, "only for keyed members"),
+        ({"emb": gq.SparseSpec("float32", (None, None), keyed=True)}, {}, "expected a shape whose sizes are all known"),
+    ],
+)
+def test_bad_construction_is_refused(members, options, words):
+    with pytest.raises(gq.InvalidArgumentError, match=words):
+        gq.Parameters(gq.AccumulatorGroup(members), SGD(), **options)
+
+
+def test_checkpoint_of_another_kind_of_table_is_refused_both_ways(make, tmp_path):
+    fixed = gq.Parameters(gq.AccumulatorGroup({"emb": gq.SparseSpec("float64", (3, 2))}), SGD())
+    with gq.Parameters(make.group(KEYED), SGD(1.0)) as keyed:
+        step(keyed, [-1])
+        keyed.save(tmp_path / "keyed"), fixed.save(tmp_path / "fixed")
+        with pytest.raises(
+            gq.InvalidArgumentError, match=r"expected a keyed table with rows \[2\] .*, got a table \[3, 2\]"
+        ):
+            keyed.load(tmp_path / "fixed")
+        with pytest.raises(gq.InvalidArgumentError, match="got a keyed table"):
+            fixed.load(tmp_path / "keyed")
+        assert keyed.num_rows("emb") == 1
