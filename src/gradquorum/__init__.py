@@ -47,6 +47,7 @@ _LAZY = {
     "WorkerPool": ".pool.group_pool",
     "load_tables": ".api.saved_tables",
     "shared_table": ".tables",
+    "string_ids": ".api.strings",
 }
 """Public names that are loaded in the same way, with their modules."""
 
@@ -62,6 +63,7 @@ if TYPE_CHECKING:
     from gradquorum.api.parameters import Parameters
     from gradquorum.api.saved_tables import load_tables
     from gradquorum.api.server import Server
+    from gradquorum.api.strings import string_ids
     from gradquorum.pool.group_pool import WorkerPool
     from gradquorum.tables.shared import shared_table
     from gradquorum.training import SyncReplicas
@@ -101,6 +103,7 @@ __all__ = [
     "engine_name",
     "load_tables",
     "shared_table",
+    "string_ids",
 ]
 
 _legacy_names.install_aliases()

@@ -45,6 +45,7 @@ NAMES = [
     "Parameters",
     "WorkerPool",
     "load_tables",
+    "string_ids",
     "engine_name",
     "Server",
     "connect",

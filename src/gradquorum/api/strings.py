@@ -1,0 +1,74 @@
+"""`string_ids`: strings as ids of keyed tables."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Set
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gradquorum.core.errors import InvalidArgumentError
+
+
+def string_ids(strings: Any) -> NDArray[np.int64]:
+    """Return an id for each string: the same in every process, on every machine and in every release.
+
+    It is the XXH3-64 hash of the string's UTF-8 bytes, with seed 0, as a signed number. So other languages can compute
+    it, too. Among 100 million strings, the chance that any two share an id is 0.03 %. Needs the extra ``strings``.
+
+    Args:
+        strings: one string; lists of them, nested or not; or an array of NumPy, pandas, Arrow or Polars. Bytes count as
+            text that is encoded already.
+
+    Returns:
+        int64 of the same shape.
+
+    Raises:
+        InvalidArgumentError: a value is missing or no string. The error gives its position.
+
+    Example:
+        >>> import gradquorum as gq
+        >>> gq.string_ids(["alice", "bob"]).tolist()
+        [5593767425381308080, 1442208253991303397]
+    """
+    try:
+        from xxhash import xxh3_64_intdigest as hashed
+    except ModuleNotFoundError as error:
+        raise ModuleNotFoundError(
+            "string_ids needs xxhash; install it with: pip install xxhash", name="xxhash"
+        ) from error
+    array = _as_objects(strings)
+    values = array.ravel().tolist()
+    try:
+        ids = np.fromiter(map(hashed, map(str.encode, values)), np.uint64, len(values))
+    except (TypeError, UnicodeEncodeError):  # not all are plain text
+        ids = np.array([hashed(_encoded(value, place, array.shape)) for place, value in enumerate(values)], np.uint64)
+    return ids.view(np.int64).reshape(array.shape)
+
+
+def _as_objects(strings: Any) -> NDArray[Any]:
+    if isinstance(strings, Set | Mapping):
+        raise InvalidArgumentError(f"strings: expected them in an order, got a {type(strings).__name__}; give a list")
+    if isinstance(strings, np.ma.MaskedArray):
+        strings = strings.tolist()  # with None for what is masked
+    elif hasattr(strings, "to_pylist") and not hasattr(strings, "columns"):  # Arrow's own conversion can lose a null
+        strings = strings.to_pylist()
+    elif isinstance(strings, Iterable) and not (isinstance(strings, str | bytes) or hasattr(strings, "__array__")):
+        strings = list(strings)
+    return np.asarray(strings, object)
+
+
+def _encoded(value: Any, place: int, shape: tuple[int, ...]) -> bytes:
+    try:
+        return value if isinstance(value, bytes) else str.encode(value)
+    except UnicodeEncodeError:
+        remedy = "UTF-8 cannot hold it, so mend its encoding or give its bytes"
+    except TypeError:
+        remedy = "fill missing values in, with '' for example"
+        if isinstance(value, int | np.integer):
+            remedy = "integers are ids already, or convert the column to strings"
+        elif isinstance(value, list | tuple | np.ndarray):
+            remedy = "lists must have one length, or flatten them and keep their offsets"
+    where = [int(index) for index in np.unravel_index(place, shape)]
+    raise InvalidArgumentError(f"strings: expected a string at {where}, got {value!r:.80}; {remedy}")
