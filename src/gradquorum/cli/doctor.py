@@ -22,7 +22,6 @@ from gradquorum.core.engine import available_engines
 from gradquorum.pool.calls import call_each
 from gradquorum.pool.processes import ProcessCrew
 
-_DEPENDENCIES = ("ml_dtypes", "msgspec", "cloudpickle")
 _EXTRAS = {
     "metrics": ("prometheus_client", "gradquorum.metrics"),
     "torch": ("torch", "gradquorum.torch"),
@@ -39,7 +38,8 @@ def doctor() -> None:
 
     The exit status is 1 if something does not work. An extra that is not installed is no fault.
     """
-    versions = ", ".join(f"{name} {importlib.metadata.version(name)}" for name in _DEPENDENCIES)
+    required = [line.partition(">")[0] for line in importlib.metadata.requires("gradquorum") or () if ";" not in line]
+    versions = ", ".join(f"{name} {importlib.metadata.version(name)}" for name in required if name != "numpy")
     click.echo(f"gradquorum {gq.__version__}, NumPy {np.__version__}, {versions}, Python {platform.python_version()}")
     click.echo(platform.platform())
     checks: dict[str, Callable[[], str]] = {"engine": _check_engine, "processes": _check_processes}

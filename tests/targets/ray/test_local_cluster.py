@@ -78,6 +78,5 @@ def test_nothing_else_starts_a_cluster():
     files = [file for folder in ("src", "tests", "benchmarks") for file in (ROOT / folder).rglob("*.py")]
     starts = re.compile(r"^\s*(\w+ = )?ray\.init\(|cluster_utils", re.MULTILINE)
     found = {file.name for file in files if starts.search(file.read_text()) and file != Path(__file__)}
-    # `chaos.py` starts its nodes inside `confined`; `cluster.py` connects a user's program that has not done so itself.
-    # `status.py` gives an address, with which Ray only joins.
-    assert found == {"local_cluster.py", "chaos.py", "cluster.py", "status.py"}
+    starts_confined, only_joins = {"local_cluster.py", "chaos.py", "pool_on_raylets.py"}, {"status.py", "resuming.py"}
+    assert found == {*starts_confined, *only_joins, "cluster.py"}  # the last is for a program that has not connected
