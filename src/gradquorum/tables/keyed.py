@@ -133,15 +133,21 @@ class KeyedTable(AbstractTable):
             self._draw(flat[missing], rows, missing)
         return rows.reshape(ids.shape + self.layout.spec.shape[1:])
 
+    def _ascending(self, oldest: int, *, pending: bool = False) -> Ints:
+        """Return ids, last updates and places of the ids that have a row, or of those that wait for one."""
+        found = [np.empty((3, 0), np.int64)]
+        for _, *columns in self._index.scan(oldest):
+            found.append(np.stack(columns)[:, (columns[2] < 0) == pending])
+        each = np.concatenate(found, axis=1)
+        ascending: Ints = each.take(each[0].argsort(), axis=1)
+        return ascending
+
     def export_rows(self, since: int | None, *, with_rows: bool = True) -> KeyedRows:
         """Return the rows whose last update is at least `since`; without them, rows of no numbers."""
 
         def read() -> KeyedRows:
-            clock, found = self.clock, [np.empty((3, 0), np.int64)]  # first: what is newer comes again next time
-            for _, *columns in self._index.scan(max(self._oldest(), _NEVER if since is None else since)):
-                found.append(np.stack(columns)[:, columns[2] > 0])
-            each = np.concatenate(found, axis=1)
-            ids, last, places = each.take(each[0].argsort(), axis=1)
+            clock = self.clock  # first: what is newer comes again next time
+            ids, last, places = self._ascending(max(self._oldest(), _NEVER if since is None else since))
             rows = (
                 self._gather(places).reshape(len(ids), *self.layout.spec.shape[1:])
                 if with_rows
@@ -226,6 +232,26 @@ class KeyedTable(AbstractTable):
                 yield {"ids": ids[at], "last": last[at], **{name: array[places[at]] for name, array in columns}}
             if (at := places < 0).any():
                 yield {"ids": ids[at], "last": last[at], "counts": -places[at]}
+
+    def export_pending(self) -> dict[str, Ints]:
+        """Return as one part, by ascending id, the ids that wait for a row."""
+        ids, last, places = self._ascending(self._oldest(), pending=True)
+        return {"ids": ids, "last": last, "counts": -places}
+
+    def export_state(self) -> dict[str, NDArray[Any]]:
+        """Return the ascending `ids` that have a row, and copies of their optimizer's state by column."""
+        ids, _, places = self._ascending(self._oldest())
+        _, *state = zip(self._widths, self._columns(), strict=True)
+        return {"ids": ids.copy(), **{name: self._engine.gather_rows(array, places, 1) for name, array in state}}
+
+    def restore_state(self, part: Mapping[str, NDArray[Any]]) -> None:
+        """Copy in what `export_state` has given, for the ids that have a row now."""
+        with self._writing():
+            places = self._index.find(np.ascontiguousarray(part["ids"]), self._oldest())[1]
+            _, *state = zip(self._widths, self._columns(), strict=True)
+            at = slice(None) if (places > 0).all() else places > 0
+            for name, array in state:
+                array[places[at]] = part[name].reshape(len(places), array.shape[1])[at]
 
     def reserve_anew(self, num_ids: int, num_rows: int) -> None:
         """Get the memory for `clear` and then restoring so many ids, so many of them with rows. Nothing changes."""

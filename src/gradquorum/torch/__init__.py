@@ -23,6 +23,7 @@ from gradquorum.torch.assignment import assign_grads
 from gradquorum.torch.clipping import clip_grad_norm_
 from gradquorum.torch.embeddings import Embedding, EmbeddingBag
 from gradquorum.torch.gradients import apply_grad, take_grad
+from gradquorum.torch.keyed import KeyedEmbedding, KeyedEmbeddingBag
 from gradquorum.torch.micro_batches import MicroBatchAccumulator
 from gradquorum.torch.modules import module_specs
 from gradquorum.torch.parameters import load_parameters, make_parameters
@@ -32,6 +33,8 @@ from gradquorum.torch.replicas import fetch, make_replica
 __all__ = [
     "Embedding",
     "EmbeddingBag",
+    "KeyedEmbedding",
+    "KeyedEmbeddingBag",
     "MicroBatchAccumulator",
     "WorkerPool",
     "apply_grad",

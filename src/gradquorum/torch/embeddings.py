@@ -14,28 +14,30 @@ from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arrays import as_index_vector, as_integer
 from gradquorum.torch.member_weight import not_compiled
-from gradquorum.torch.table_weight import SortedIds, TableWeight
+from gradquorum.torch.table_weight import AbstractTableWeight, SortedIds, TableWeight
 
 _logger = logging.getLogger("gradquorum")
 
 
 class AbstractEmbedding(torch.nn.Module):  # type: ignore[misc]
-    """Base of the modules that look their rows up in `Parameters`. Their `state_dict` is empty."""
+    """Base of the modules whose weight looks rows up. A table in `Parameters` is no part of their `state_dict`."""
 
     _replaces: tuple[str, frozenset[str]] = "", frozenset()
     """In a replica: the path of the model's embedding, and the methods that its class adds to PyTorch's."""
 
-    def __init__(self, params: Parameters, name: str, padding_idx: int | None) -> None:
+    def __init__(self, weight: AbstractTableWeight, padding_idx: int | None) -> None:
         super().__init__()
-        self.weight = TableWeight(params, name)
-        self.num_embeddings, self.embedding_dim = self.weight.table.shape
-        if padding_idx is not None:
+        self.weight, (num_rows, self.embedding_dim) = weight, weight.table.shape
+        self.num_embeddings = None if weight.table.is_keyed else num_rows
+        if padding_idx is not None and weight.table.is_keyed:
+            padding_idx = int(weight.check_ids([as_integer("padding_idx", padding_idx)])[0])
+        elif padding_idx is not None:
             padding_idx = as_integer("padding_idx", padding_idx)
-            if not -self.num_embeddings <= padding_idx < self.num_embeddings:
+            if not -num_rows <= padding_idx < num_rows:
                 raise InvalidArgumentError(
-                    f"padding_idx: expected one of the {self.num_embeddings} rows of {name!r}, got {padding_idx}"
+                    f"padding_idx: expected one of the {num_rows} rows of {weight.member!r}, got {padding_idx}"
                 )
-            padding_idx %= self.num_embeddings
+            padding_idx %= num_rows
         self.padding_idx = padding_idx
 
     def __getattr__(self, name: str) -> Any:
@@ -53,11 +55,12 @@ class AbstractEmbedding(torch.nn.Module):  # type: ignore[misc]
         return f"{self.weight.member!r}, {self.num_embeddings}, {self.embedding_dim}{padding}"
 
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
-        pass
+        self.weight.check_may_be_left_out("state_dict")
 
     def _load_from_state_dict(
         self, state: Any, prefix: str, metadata: Any, strict: bool, missing: Any, unexpected: list[str], errors: Any
     ) -> None:
+        self.weight.check_may_be_left_out("load_state_dict")
         _logger.warning(
             "load_state_dict: the table %r is in Parameters and was not restored; use Parameters.save and load",
             self.weight.member,
@@ -91,7 +94,7 @@ class Embedding(AbstractEmbedding):
     """
 
     def __init__(self, params: Parameters, name: str, *, padding_idx: int | None = None) -> None:
-        super().__init__(params, name, padding_idx)
+        super().__init__(TableWeight(params, name), padding_idx)
 
     @not_compiled
     def forward(self, input: Any) -> Any:
@@ -100,7 +103,7 @@ class Embedding(AbstractEmbedding):
         Raises:
             InvalidArgumentError: an id is outside the table. Other errors are those of `Parameters.lookup`.
         """
-        return embed(self.weight, input, self.padding_idx)
+        return embed(self.weight, input, self.padding_idx, self.training)
 
 
 class EmbeddingBag(AbstractEmbedding):
@@ -126,10 +129,8 @@ class EmbeddingBag(AbstractEmbedding):
         include_last_offset: bool = False,
         padding_idx: int | None = None,
     ) -> None:
-        if mode not in ("sum", "mean", "max"):
-            raise InvalidArgumentError(f"mode: expected 'sum', 'mean' or 'max', got {mode!r}")
-        super().__init__(params, name, padding_idx)
-        self.mode, self.include_last_offset = mode, include_last_offset
+        super().__init__(TableWeight(params, name), padding_idx)
+        self.mode, self.include_last_offset = check_mode(mode), include_last_offset
 
     @not_compiled
     def forward(self, input: Any, offsets: Any = None, per_sample_weights: Any = None) -> Any:
@@ -144,7 +145,7 @@ class EmbeddingBag(AbstractEmbedding):
             InvalidArgumentError: an id is outside the table, or the arguments do not fit each other. Other errors are
                 those of `Parameters.lookup`.
         """
-        options = self.mode, self.include_last_offset, self.padding_idx
+        options = self.mode, self.include_last_offset, self.padding_idx, self.training
         return embed_bags(self.weight, input, offsets, per_sample_weights, *options)
 
     def extra_repr(self) -> str:
@@ -152,21 +153,29 @@ class EmbeddingBag(AbstractEmbedding):
         return f"{super().extra_repr()}, mode={self.mode!r}"
 
 
-def embed(weight: TableWeight, input: Any, padding_idx: int | None) -> Any:
+def check_mode(mode: str) -> str:
+    """Return how a bag pools its rows."""
+    if mode not in ("sum", "mean", "max"):
+        raise InvalidArgumentError(f"mode: expected 'sum', 'mean' or 'max', got {mode!r}")
+    return mode
+
+
+def embed(weight: AbstractTableWeight, input: Any, padding_idx: int | None, is_training: bool = True) -> Any:
     """Do what `Embedding` does."""
     given = weight.check_ids(input)
-    ids, rows = weight.look_up(given, padding_idx)
+    ids, rows = weight.look_up(given, padding_idx, draws_missing=is_training)
     return _Repeat.apply(rows, ids, given.shape).to(weight.device, weight.dtype)
 
 
 def embed_bags(
-    weight: TableWeight,
+    weight: AbstractTableWeight,
     input: Any,
     offsets: Any,
     factors: Any,
     mode: str,
     include_last_offset: bool,
     padding_idx: int | None,
+    is_training: bool = True,
 ) -> Any:
     """Do what `EmbeddingBag` does."""
     given = weight.check_ids(input)
@@ -178,7 +187,7 @@ def embed_bags(
                 f"got mode={mode!r} and {list(factors.shape)}"
             )
         factors = factors.reshape(-1).cpu()
-    ids, rows = weight.look_up(given, padding_idx)
+    ids, rows = weight.look_up(given, padding_idx, draws_missing=is_training)
     is_linear = mode != "max" and not (factors is not None and factors.requires_grad)
     pooled = (_Pool.apply if is_linear else _pool)(rows, ids, bounds, mode, factors, ids.place_of(padding_idx))
     return pooled.to(weight.device, weight.dtype)

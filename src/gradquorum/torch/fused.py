@@ -12,6 +12,9 @@ from numpy.typing import NDArray
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.row_updates import RowUpdate
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.tables.keyed import KeyedTable
+from gradquorum.torch.keyed_gradient import KeyedGradient
+from gradquorum.torch.table_weight import DTYPES
 
 _PLAIN = (torch.Tensor, torch.nn.Parameter)
 _DTYPES = (torch.float32, torch.float64)
@@ -69,6 +72,36 @@ class FusedStep(NamedTuple):
         arrays = tuple(map(_as_matrix, state))
         torch.autograd.graph.increment_version(self.parameter)  # so that autograd refuses a graph that saved it
         get_engine().update_rows(update, self.table, arrays, self.indices, self.values, torch.get_num_threads())
+
+
+class KeyedStep(NamedTuple):
+    """A keyed table and its gradient. The table has the memory for it, and holds the optimizer's state."""
+
+    parameter: Any
+    table: KeyedTable
+    indices: NDArray[np.int64]
+    values: NDArray[Any]
+
+    @classmethod
+    def of(cls, parameter: Any, *, negate: bool) -> KeyedStep:
+        """Prepare the step of a `KeyedWeight` like that of any other parameter.
+
+        Raises:
+            ResourceExhaustedError: the table has no memory to grow.
+        """
+        grad, table = parameter.grad, parameter.own.table
+        if type(grad) is not KeyedGradient:
+            raise InvalidArgumentError(
+                f"step: expected the gradient of a keyed table to have ids, got a {type(grad).__name__}; for no "
+                "gradient set it to None. Nothing has changed"
+            )
+        values = grad.rows.to("cpu", DTYPES[table.layout.spec.dtype]).contiguous().numpy()
+        table.reserve(len(values))
+        return cls(parameter, table, grad.ids, -values if negate else values)
+
+    def run(self, update: RowUpdate, state: Sequence[Any]) -> None:
+        """Step the table."""
+        self.table.update(update, self.indices, self.values, torch.get_num_threads())
 
 
 def _as_matrix(tensor: Any) -> NDArray[Any]:

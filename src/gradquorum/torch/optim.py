@@ -7,13 +7,16 @@ from PyTorch's by rounding only. All other names and submodules, such as `Adam` 
 
 The kernels cover contiguous float32 and float64 parameters on the CPU, with dense gradients or sparse ones, coalesced
 or not. All other parameters, and options such as momentum, are left to PyTorch's own code.
+
+These four also step keyed tables, such as that of `gradquorum.torch.KeyedEmbedding`. Their `state_dict` then has `ids`.
 """
 
 from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
 from types import ModuleType
 from typing import Any
 
@@ -24,7 +27,8 @@ from gradquorum.core.engine import engine_name
 from gradquorum.core.engine.row_updates import RowUpdate
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables import optimizers
-from gradquorum.torch.fused import FusedStep, is_covered
+from gradquorum.torch.fused import FusedStep, KeyedStep, is_covered
+from gradquorum.torch.keyed_weight import KeyedWeight
 
 __all__ = ["SGD", "Adagrad", "RowWiseAdagrad", "SparseAdam"]
 
@@ -50,7 +54,8 @@ class _FusedOptimizer:
     state: dict[Any, dict[str, Any]]
     """The state of each parameter, as in PyTorch."""
 
-    _state_names: tuple[str, ...] = ()
+    _rule: type[optimizers.RowOptimizer]
+    """The row optimizer that has the same state."""
     _uncovered_options: tuple[str, ...] = ()
     """A group in which one of these is set is left to PyTorch."""
     _was_made_fused = False
@@ -88,7 +93,8 @@ class _FusedOptimizer:
 
         Raises:
             InvalidArgumentError: a sparse gradient has an id outside its parameter, or a loaded state does not fit its
-                parameter. Nothing has changed.
+                parameter, or a keyed table has an option such as momentum. Nothing has changed.
+            ResourceExhaustedError: a keyed table has no memory to grow. Nothing has changed.
         """
         with torch.enable_grad():
             loss = None if closure is None else closure()
@@ -97,7 +103,8 @@ class _FusedOptimizer:
 
     @torch.compiler.disable  # type: ignore[untyped-decorator] # the kernels are nothing that it could trace
     def _step(self) -> None:
-        fused, unfused = [], []
+        fused: list[tuple[_Group, FusedStep | KeyedStep]] = []
+        unfused = []
         for group in self.param_groups:
             is_plain = engine_name == "native" and not any(group.get(name) for name in self._uncovered_options)
             rest = []
@@ -105,7 +112,9 @@ class _FusedOptimizer:
                 if parameter.grad is None:
                     continue
                 self._check_state(parameter)
-                if is_plain and is_covered(parameter, self._state_of(parameter)):
+                if type(parameter) is KeyedWeight:
+                    fused.append((group, self._prepare_keyed(group, parameter)))
+                elif is_plain and is_covered(parameter, self._state_of(parameter)):
                     fused.append((group, FusedStep.of(parameter, negate=group.get("maximize", False))))
                 else:
                     rest.append(parameter)
@@ -117,9 +126,25 @@ class _FusedOptimizer:
             update = self._begin_step(group, step.parameter)
             step.run(update, self._state_of(step.parameter))
 
+    def _prepare_keyed(self, group: _Group, parameter: KeyedWeight) -> KeyedStep:
+        for name in self._uncovered_options:
+            if group.get(name):
+                raise InvalidArgumentError(
+                    f"step: expected no {name} for a keyed table, got {group[name]!r}; gradquorum.torch.optim leaves "
+                    "that option to PyTorch, so give the table a parameter group without it. Nothing has changed"
+                )
+        parameter.own.borrow(self.state[parameter] if self._rule.state_names else {}, self._row_optimizer())
+        return KeyedStep.of(parameter, negate=group.get("maximize", False))
+
+    def _row_optimizer(self) -> optimizers.RowOptimizer:
+        """Return one that gives a new row the state that it begins with."""
+        return self._rule()
+
     def _check_state(self, parameter: Any) -> None:
         """Refuse a state of another shape, which `load_state_dict` lets in."""
         expected = self._state_shape(parameter)
+        if type(parameter) is KeyedWeight:
+            expected = len(self.state.get(parameter, {}).get("ids", ())), *expected[1:]
         for tensor in self._state_of(parameter):
             if tensor.shape != expected:
                 raise InvalidArgumentError(
@@ -133,7 +158,53 @@ class _FusedOptimizer:
 
     def _state_of(self, parameter: Any) -> list[Any]:
         state = self.state.get(parameter, {})
-        return [state[name] for name in self._state_names if name in state]
+        return [state[name] for name in self._rule.state_names if name in state]
+
+    # Saving and loading. Our hooks are the innermost, so the user's can change what is loaded, and see the result.
+
+    def state_dict(self: Any) -> dict[str, Any]:
+        """Return the state as PyTorch does. That of a keyed table is a copy, by ascending `ids`."""
+
+        def complete(_: Any, saved: dict[str, Any]) -> None:
+            for parameter, key in self._keys_in(saved):
+                saved["state"][key] = _whole_state(parameter, saved["state"][key])
+
+        with self.register_state_dict_post_hook(complete, prepend=True):
+            return super().state_dict()  # type: ignore[misc, no-any-return] # of the second base
+
+    def load_state_dict(self: Any, state_dict: dict[str, Any]) -> None:
+        """Load a state as PyTorch does, but without rounding ids, or a row's sum, to the dtype of the parameter."""
+        loaded: dict[str, Any] = {}
+
+        def restore(_: Any) -> None:
+            for parameter, key in self._keys_in(loaded):
+                saved, state = loaded["state"][key], self.state[parameter]
+                if "ids" in saved:
+                    state["ids"] = saved["ids"]
+                if self._rule.is_rowwise and saved.get("sum") is not None:
+                    state["sum"] = saved["sum"].to(parameter.device, _wide_dtype(parameter))
+
+        with (
+            self.register_load_state_dict_pre_hook(lambda _, final: loaded.update(final)),
+            self.register_load_state_dict_post_hook(restore, prepend=True),
+        ):
+            super().load_state_dict(state_dict)  # type: ignore[misc] # of the second base
+
+    def _keys_in(self, saved: dict[str, Any]) -> Iterator[tuple[Any, Any]]:
+        """Yield the parameters that have a state in a `state_dict`, each with its key."""
+        for group, saved_group in zip(self.param_groups, saved["param_groups"], strict=True):
+            for parameter, key in zip(group["params"], saved_group["params"], strict=True):
+                if key in saved["state"]:
+                    yield parameter, key
+
+    def __getstate__(self) -> dict[str, Any]:
+        attributes: Any = super().__getstate__()
+        states = {parameter: _whole_state(parameter, state) for parameter, state in self.state.items()}
+        return {**attributes, "state": defaultdict(dict, states)}
+
+
+def _whole_state(parameter: Any, state: dict[str, Any]) -> dict[str, Any]:
+    return parameter.own.whole_state(state) if type(parameter) is KeyedWeight else state
 
 
 class SGD(_FusedOptimizer, torch.optim.SGD):  # type: ignore[misc]
@@ -150,6 +221,7 @@ class SGD(_FusedOptimizer, torch.optim.SGD):  # type: ignore[misc]
         tensor([0.7500, 1.0000, 0.5000])
     """
 
+    _rule = optimizers.SGD
     _uncovered_options = ("momentum", "weight_decay", "differentiable", "fused")
 
     def _begin_step(self, group: _Group, parameter: Any) -> RowUpdate:
@@ -159,8 +231,11 @@ class SGD(_FusedOptimizer, torch.optim.SGD):  # type: ignore[misc]
 class Adagrad(_FusedOptimizer, torch.optim.Adagrad):  # type: ignore[misc]
     """`torch.optim.Adagrad`, fused unless it has weight decay, which PyTorch refuses for sparse gradients."""
 
-    _state_names = optimizers.Adagrad.state_names
+    _rule = optimizers.Adagrad
     _uncovered_options = ("weight_decay", "differentiable", "fused")
+
+    def _row_optimizer(self) -> optimizers.RowOptimizer:
+        return optimizers.Adagrad(initial_accumulator_value=self.defaults["initial_accumulator_value"])
 
     def _begin_step(self, group: _Group, parameter: Any) -> RowUpdate:
         state = self.state[parameter]
@@ -187,7 +262,7 @@ class SparseAdam(_FusedOptimizer, torch.optim.SparseAdam):  # type: ignore[misc]
         weight_decay: each touched row is first multiplied by ``1 - lr * weight_decay``, as in `torch.optim.AdamW`.
     """
 
-    _state_names = optimizers.SparseAdam.state_names
+    _rule = optimizers.SparseAdam
 
     def __init__(
         self,
@@ -215,7 +290,7 @@ class SparseAdam(_FusedOptimizer, torch.optim.SparseAdam):  # type: ignore[misc]
     def _made_state(self, parameter: Any) -> dict[str, Any]:
         state: dict[str, Any] = self.state[parameter]
         if not state:
-            state.update(step=0, **{name: torch.zeros_like(parameter) for name in self._state_names})
+            state.update(step=0, **{name: torch.zeros_like(parameter) for name in self._rule.state_names})
         return state
 
     def _begin_step(self, group: _Group, parameter: Any) -> RowUpdate:
@@ -263,29 +338,13 @@ class RowWiseAdagrad(_FusedOptimizer, torch.optim.Optimizer):  # type: ignore[mi
         FBGEMM's ``EXACT_ROWWISE_ADAGRAD``.
     """
 
-    _state_names = optimizers.RowWiseAdagrad.state_names
+    _rule = optimizers.RowWiseAdagrad
 
     def __init__(
         self, params: Any, lr: float = 1e-2, eps: float = 1e-8, weight_decay: float = 0, *, maximize: bool = False
     ) -> None:
         optimizers.RowWiseAdagrad(lr, eps, weight_decay)  # refuses what is not a number of 0 or more
         super().__init__(params, {"lr": lr, "eps": eps, "weight_decay": weight_decay, "maximize": maximize})
-
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Load a state as PyTorch does, but without rounding it to the dtype of a float16 or bfloat16 parameter."""
-        loaded: dict[str, Any] = {}
-
-        def restore_sums(_: Any) -> None:
-            for group, saved in zip(self.param_groups, loaded["param_groups"], strict=True):
-                for parameter, key in zip(group["params"], saved["params"], strict=True):
-                    if (sums := loaded["state"].get(key, {}).get("sum")) is not None:
-                        self.state[parameter]["sum"] = sums.to(parameter.device, _wide_dtype(parameter))
-
-        with (  # as the innermost hooks, so that the user's can change what is loaded, and see the result
-            self.register_load_state_dict_pre_hook(lambda _, final: loaded.update(final)),
-            self.register_load_state_dict_post_hook(restore_sums, prepend=True),
-        ):
-            super().load_state_dict(state_dict)
 
     def _state_shape(self, parameter: Any) -> Any:
         return parameter.shape[:1]

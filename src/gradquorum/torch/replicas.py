@@ -144,7 +144,8 @@ def fetch(replica: torch.nn.Module, ids: Mapping[Any, Any] | Iterable[tuple[Any,
     if params is None or not asked:
         yield
         return
-    rows = weights[0].read(asked) if weights else params.lookup(asked)
+    with weights[0].current() if weights else contextlib.nullcontext():
+        rows = params.lookup(asked)
     try:
         if dense is not None:
             dense.refresh(rows)
@@ -189,7 +190,7 @@ def offered_gradients(model: Any) -> Iterator[dict[str, Any]]:
         InvalidArgumentError: some values of the model are in `Parameters`, but one that has a gradient is not.
     """
     named = dict(model.named_parameters())
-    weights = [one for one in named.values() if MemberWeight in type(one).__mro__]
+    weights = [one for one in named.values() if _is_in_parameters(one)]
     dense = _find_dense(model)
     if dense is None and not weights:
         yield named
@@ -197,7 +198,7 @@ def offered_gradients(model: Any) -> Iterator[dict[str, Any]]:
     grads: dict[str, Any] = {}
     with unguarded():
         for name, parameter in named.items():
-            member = parameter.member if MemberWeight in type(parameter).__mro__ else None
+            member = parameter.member if _is_in_parameters(parameter) else None
             grad = parameter.grad if parameter.requires_grad else None
             if grad is None:
                 grads.setdefault(member or name, None)
@@ -213,6 +214,10 @@ def offered_gradients(model: Any) -> Iterator[dict[str, Any]]:
     if dense is not None:
         dense.end_step()
         _forget_fetched([one for one in weights if type(one) is TableWeight])
+
+
+def _is_in_parameters(parameter: Any) -> bool:
+    return issubclass(type(parameter), (TableWeight, DenseWeight))  # `isinstance` is slow for parameters
 
 
 def _find_dense(model: Any) -> DenseLayers | None:

@@ -6,15 +6,15 @@ The embedding itself stays as it is, with its class and its hooks: the weight an
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Any, NoReturn, Protocol, Self
 
 import torch
 from torch._C import DisableTorchFunctionSubclass as unguarded
 from torch.nn import functional
 
+from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import ClosedError, DeadlineExceededError, InvalidArgumentError, UnavailableError
-from gradquorum.tables.view import Rows
 from gradquorum.torch.clipping import check_order
 from gradquorum.torch.embeddings import embed, embed_bags
 from gradquorum.torch.member_weight import NEED_NO_NUMBERS, find, name_of
@@ -64,12 +64,16 @@ class ShardedWeight(TableWeight):
             del self.table_round.pending[self.member]
         _OWN_GRAD.fset(self, grad)
 
-    def read(self, ids: Mapping[str, Any]) -> Rows:
-        """Look rows up, after all the steps that optimizers have asked for."""
+    @contextlib.contextmanager
+    def current(self) -> Iterator[Parameters]:
+        """Yield `params`, after all the steps that optimizers have asked for."""
         if self.table_round is not None:
             self.table_round.make_steps()
         with reporting_deaths():
-            return super().read(ids)
+            yield self.params
+
+    def check_may_be_left_out(self, what: str) -> None:
+        self.refuse(what)
 
     @classmethod
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -144,8 +148,10 @@ class ShardedGradient(torch.Tensor):  # type: ignore[misc]
     weight: ShardedWeight
     factor: float
 
+    is_sparse = True
+
     def __new__(cls, weight: ShardedWeight) -> Self:
-        """Make an empty sparse tensor of the table's shape."""
+        """Make an empty tensor like the weight."""
         with unguarded():
             self: Self = cls._make_subclass(cls, weight.detach(), False)
         self.weight, self.factor = weight, 1.0

@@ -1,0 +1,185 @@
+"""Keyed embeddings in one process."""
+
+import copy
+import io
+import pickle
+
+import numpy as np
+import pytest
+
+import gradquorum as gq
+from gradquorum.core.system import growing
+
+torch = pytest.importorskip("torch")
+gqt = pytest.importorskip("gradquorum.torch")
+optim = pytest.importorskip("gradquorum.torch.optim")
+models = pytest.importorskip("tests.torch.keyed_model")
+IDS, BATCHES, Model, assert_same, train = models.IDS, models.BATCHES, models.Model, models.assert_same, models.train
+nn = torch.nn
+pytestmark = pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled")
+
+OPTIMIZERS = {
+    "SGD": lambda parameters: optim.SGD(parameters, 0.1, maximize=True),
+    "Adagrad": lambda parameters: optim.Adagrad(parameters, 0.1, lr_decay=0.1, initial_accumulator_value=0.5),
+    "RowWiseAdagrad": lambda parameters: optim.RowWiseAdagrad(parameters, 0.1, weight_decay=0.1),
+    "SparseAdam": lambda parameters: optim.SparseAdam(parameters, 0.1),
+}
+each_optimizer = pytest.mark.parametrize("make_optimizer", OPTIMIZERS.values(), ids=OPTIMIZERS)
+
+
+def saved_and_loaded(thing, **options):
+    torch.save(thing, file := io.BytesIO())
+    return torch.load(io.BytesIO(file.getvalue()), **options)
+
+
+@each_optimizer
+@pytest.mark.parametrize("mode", ["mean", "sum"])
+def test_training_equals_that_of_fixed_tables(make_optimizer, mode):
+    keyed = Model(mode=mode).double()
+    fixed = copy.deepcopy(keyed)
+    options = {"freeze": False, "sparse": True, "padding_idx": 1}
+    fixed.user = nn.Embedding.from_pretrained(keyed.user(IDS).detach(), **options)
+    fixed.tags = nn.EmbeddingBag.from_pretrained(keyed.tags(IDS[:, None]).detach(), mode=mode, **options)
+    norms = []
+    for model, ids in (keyed, IDS), (fixed, torch.arange(len(IDS))):
+        optimizer = make_optimizer(model.parameters())
+        for i, pair in enumerate(models.PLACES.view(-1, 2, 6)):
+            optimizer.zero_grad(set_to_none=i % 2)
+            for places in pair:
+                model(ids[places]).backward()
+            norms.append(gqt.clip_grad_norm_(model.parameters(), 0.5, [2, "inf"][i % 2]))
+            optimizer.step()
+    torch.testing.assert_close(norms[: len(norms) // 2], norms[len(norms) // 2 :])
+    torch.testing.assert_close(keyed.user(IDS), fixed.user.weight)
+    torch.testing.assert_close(keyed.tags(IDS[:, None])[2:], fixed.tags.weight[2:])
+    assert keyed.user.export_rows().ids.tolist() == sorted(set(IDS[models.PLACES[:, :3]].ravel().tolist()) - {0})
+
+
+@each_optimizer
+@pytest.mark.parametrize("how", ["model first", "optimizer first", "rollback", "deepcopy", "pickle", "torch.save"])
+def test_resumed_training_has_the_same_bits(make_optimizer, how):
+    model = Model(admit_after=2, evict_after=3)
+    optimizer = make_optimizer(model.parameters())
+    train(model, optimizer, BATCHES[:7])
+    states = saved_and_loaded([model.state_dict(), optimizer.state_dict()], weights_only=True)
+    assert len(states[0]["user.pending_ids"]) and states[0]["user.ids"].tolist() == sorted(states[0]["user.ids"])
+    copiers = {
+        "deepcopy": copy.deepcopy,
+        "pickle": lambda pair: pickle.loads(pickle.dumps(pair)),
+        "torch.save": lambda pair: saved_and_loaded(pair, weights_only=False),
+    }
+    if how in copiers:
+        resumed = copiers[how]((model, optimizer))
+    else:
+        resumed = (other := Model(seed=1, admit_after=2, evict_after=3)), make_optimizer(other.parameters())
+        train(*resumed, BATCHES[::-1] if how == "rollback" else [])
+        for i in (1, 0) if how != "model first" else (0, 1):
+            resumed[i].load_state_dict(states[i])
+        assert_same([one.state_dict() for one in resumed], states)
+    for pair in (model, optimizer), resumed:
+        train(*pair, BATCHES[7:])
+    assert_same([one.state_dict() for one in resumed], [model.state_dict(), optimizer.state_dict()])
+
+
+def test_only_steps_add_ids_and_eval_reads_absent_ones_as_zeros():
+    table = gqt.KeyedEmbedding(2, admit_after=2, evict_after=2)
+    optimizer, sizes, drawn = optim.SGD(table.parameters(), 1.0), [], table(IDS).detach()
+    assert table and drawn.all() and not torch.equal(drawn, gqt.KeyedEmbedding(2)(IDS))
+    for ids in [-1, -1, 5], [-1], [], []:
+        assert torch.equal(table.eval()(IDS).any(1), (IDS == -1) & bool(len(table)))
+        optimizer.zero_grad()
+        table.train()(ids).sum().backward()
+        optimizer.step()
+        sizes.append(len(table))
+    assert sizes == [0, 1, 1, 0]
+    assert torch.equal(table(IDS.view(torch.uint64)), drawn)
+
+
+def test_assign_freezing_and_increments():
+    model = Model()
+    model.tags.assign([2**64 - 1], torch.ones(1, 3))
+    model.tags.requires_grad_(False)
+    optimizer = optim.Adagrad(model.parameters())
+    train(model, optimizer, BATCHES[:2])
+    assert model.tags.export_rows().ids.tolist() == [-1] and model.tags([[-1]]).tolist() == [[1, 1, 1]]
+    assert model.user.export_rows(since=2).ids.tolist() == sorted(set(BATCHES[1][:3].tolist()) - {0})
+
+
+def test_each_optimizer_has_its_own_state_which_outlasts_a_change_of_dtype():
+    table = gqt.KeyedEmbedding(1)
+    first, second = (optim.Adagrad(table.parameters()) for _ in range(2))
+    for optimizer in first, second, optim.SGD(table.parameters()), first:
+        table.zero_grad()
+        table([7]).sum().backward()
+        optimizer.step()
+    before = table([7])
+    assert torch.equal(table.double()([7]), before.double()) and table.export_rows().rows.dtype == np.float64
+    first.step()
+    assert [one.state_dict()["state"][0]["sum"].tolist() for one in (first, second)] == [[[3]], [[1]]]
+
+
+def test_pytorchs_clipping_scaler_hooks_and_anomaly_detection_see_the_gradient():
+    table, scaler, kept = gqt.KeyedEmbedding(1, init=None), torch.amp.GradScaler("cpu"), []
+    optimizer = optim.SGD(table.parameters(), 1.0)
+    table.weight.register_hook(kept.append)  # so autograd must clone it
+    with torch.autograd.set_detect_anomaly(True):
+        scaler.scale(table([-1] * 3 + [9] * 4).sum()).backward()
+    scaler.unscale_(optimizer)
+    assert nn.utils.clip_grad_norm_(table.parameters(), 1.0) == 5
+    scaler.step(optimizer)
+    torch.testing.assert_close(table([-1, 9]), torch.tensor([[-0.6], [-0.8]]))
+    assert kept[0].ids.tolist() == [-1, 9] and kept[0].rows[0] == 3 * scaler.get_scale()
+
+
+@pytest.mark.parametrize(
+    "make_optimizer",
+    [
+        *(getattr(torch.optim, name) for name in ("SGD", "Adagrad", "Adam", "SparseAdam")),
+        lambda parameters: optim.SGD(parameters, momentum=0.9),
+        lambda parameters: optim.Adagrad(parameters, weight_decay=0.1),
+    ],
+)
+def test_other_optimizers_and_options_are_refused(make_optimizer):
+    model = Model()
+    before, optimizer = copy.deepcopy(model.state_dict()), make_optimizer(list(model.parameters())[::-1])
+    with pytest.raises(gq.InvalidArgumentError, match=r"gradquorum\.torch\.optim"):
+        train(model, optimizer, BATCHES)
+    assert_same(model.state_dict(), before)
+
+
+def test_step_without_memory_changes_nothing_and_can_be_repeated(monkeypatch):
+    model = nn.ModuleList([nn.Linear(1, 1), gqt.KeyedEmbedding(1), gqt.KeyedEmbedding(1024)])
+    optimizer = optim.SparseAdam(model.parameters())
+    (model[0](model[1]([3])).sum() + model[2](torch.arange(1024)).sum()).backward()
+    before = copy.deepcopy(model.state_dict())
+    with monkeypatch.context() as patch, pytest.raises(gq.ResourceExhaustedError):
+        patch.setattr(growing, "available_bytes", lambda: 0)
+        optimizer.step()
+    assert_same(model.state_dict(), before)
+    optimizer.step()
+    assert len(model[2]) == 1024 and {one["step"] for one in optimizer.state.values()} == {1}
+
+
+def test_bad_input_is_refused_and_changes_nothing():
+    table = gqt.KeyedEmbedding(2)
+    table.assign([1, 2], torch.ones(2, 2))
+    state = table.state_dict()
+    for call, words in [
+        (lambda: table(torch.tensor([1.0])), "expected integers"),
+        (lambda: table.assign([1], torch.ones(1, 3)), "shape"),
+        (lambda: nn.init.normal_(table.weight), "init= or assign"),
+        (lambda: table.weight.norm(), "export_rows"),
+        (lambda: gqt.KeyedEmbedding(2, dtype=torch.float16), "float32"),
+        (lambda: gqt.KeyedEmbedding(2, admit_after=0), "admit_after"),
+    ]:
+        with pytest.raises(gq.GradQuorumError, match=words):
+            call()
+    for other, words in [
+        (nn.Embedding(2, 2).state_dict(), "another kind of table"),
+        (gqt.KeyedEmbedding(3).state_dict(), "weight: expected the shape"),
+        (state | {"ids": state["ids"].float()}, "int64"),
+        (state | {"ids": torch.tensor([1, 1])}, "1 twice"),
+    ]:
+        with pytest.raises(RuntimeError, match=words):
+            table.load_state_dict(other, strict=False)
+    assert_same(table.state_dict(), state)
