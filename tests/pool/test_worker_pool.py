@@ -1,5 +1,6 @@
 """`gq.WorkerPool` with processes: every batch counts once, in its place, whatever the workers do (docs/pool.md)."""
 
+import importlib
 import os
 import random
 import signal
@@ -333,6 +334,18 @@ def test_module_that_starts_a_pool_when_a_worker_imports_it_is_refused(pool, mon
     exec(code, vars(module))
     with pytest.raises(gq.InvalidArgumentError, match=r"inside a worker of another.*__name__"):
         next(pool.apply(module.gradient_of, [0]))
+
+
+def test_modules_of_the_user_have_the_chiefs_command_line_and_settings(pool, tmp_path, monkeypatch):
+    (tmp_path / "its_config.py").write_text(
+        "import sys\nrate, options, _parsed = 1, {'depth': 1}, sys.argv[1:]\n"
+        "def gradient_of(batch): return {}, (rate, options['depth'], _parsed)"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "argv", ["train.py", "--fast"])
+    config = importlib.import_module("its_config")
+    for config.rate, config.options["depth"] in (2, 3), (4, 5):
+        assert next(pool.apply(config.gradient_of, [0])).outputs == [(config.rate, config.rate + 1, ["--fast"])]
 
 
 def test_second_loop_while_one_is_open_is_refused(pool, group):

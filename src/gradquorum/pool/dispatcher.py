@@ -65,7 +65,7 @@ class Dispatcher:
         return self._schedule.stats()
 
     def run(self, plan: Plan, timeout: float | None, meanwhile: Callable[[], None] | None) -> list[bytes]:
-        """Return the result of each task. `meanwhile` is called once the workers are busy; it must not raise.
+        """Return the result of each task. `meanwhile` is called once all are handed out; it must not raise.
 
         Raises:
             DeadlineExceededError: the timeout has passed.
@@ -116,7 +116,7 @@ class Dispatcher:
                 self._send(worker, slot, plan)
             if began > now and schedule.is_under_way:
                 began, deadline = now, now + timeout
-            if meanwhile is not None and began <= now and not self.crew.is_sending:
+            if meanwhile is not None and schedule.is_handed_out and not self.crew.is_sending:
                 meanwhile()
                 meanwhile, deadline = None, deadline + monotonic() - now
             self._listen(min(schedule.wake_at(), deadline, now + _POLL_SECONDS) - monotonic(), plan, results)

@@ -12,6 +12,7 @@ from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.api.internal import apply_quietly, spec_of, target_of
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError
 from gradquorum.core.values.receipts import ApplyStatus
+from gradquorum.pool import program
 from gradquorum.pool.loop import AbstractPool, AbstractWork, Chief, Steps
 from gradquorum.pool.pickling import Packer, reduce_generator, unpack
 from gradquorum.pool.worker import AbstractJob, Answer, Parcel, Task, seeded
@@ -192,8 +193,9 @@ class _Work(AbstractWork[PoolStep]):
             return
         packer, address = Packer(), target_of(round_.group).address
         if isinstance(address, str) and (key := known_key(address)):
-            packer.add(_Key(address, key), "key")
-        self.job = Parcel(packer.add(job, "gradient_of", reduce_generator).finish())
+            packer.add(program.Call(know_key, (address, key)), "key")  # handles leave it out of their pickles
+        packer.add(program.arguments(), "sys.argv").add(gradient_of, "gradient_of", reduce_generator)
+        self.job = Parcel(packer.add(program.variables(), "the variables of modules").add(job, "group").finish())
 
     def pack(self, batch: Any, what: str) -> bytes:
         return Packer(stays_here=self._is_inline).add(batch, what).finish()
@@ -216,16 +218,6 @@ class _Work(AbstractWork[PoolStep]):
 
     def after_body(self) -> None:
         self._round.check_used_up()
-
-
-class _Key(NamedTuple):
-    """Makes a server's key known where it is unpickled. Handles leave it out of their pickles."""
-
-    address: str
-    key: bytes
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return know_key, tuple(self)
 
 
 class _Job(AbstractJob):

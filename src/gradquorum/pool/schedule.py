@@ -87,6 +87,11 @@ class Schedule:
         """Whether any slot of the step has been handed out."""
         return bool(self._tries)
 
+    @property
+    def is_handed_out(self) -> bool:
+        """Whether no slot waits for a worker."""
+        return not self._waiting
+
     def is_suspect(self, slot: int) -> bool:
         """Tell whether a worker has died of this slot's batch, as far as we know."""
         return slot in self._deaths

@@ -165,13 +165,14 @@ def check_wanted(what: str, table: TableSpec, ids: Any) -> NDArray[np.int64] | N
 
 def check_ids(what: str, table: TableSpec, ids: Any) -> NDArray[np.int64]:
     """Return a private copy of ids of any shape, all of which are rows of the table."""
+    is_keyed = table.is_keyed
     try:
-        found = as_index_vector(ids, keyed=table.is_keyed)
+        found = as_index_vector(ids, keyed=is_keyed)
     except InvalidArgumentError as error:
         raise type(error)(f"{what}: {error}") from None
-    if table.is_keyed:
-        return found
-    if found.size and found.view(np.uint64).max() >= table.shape[0]:  # as unsigned numbers, negative ones are large
+    if (
+        found.size and not is_keyed and found.view(np.uint64).max() >= table.shape[0]
+    ):  # unsigned, negative ones are large
         place = np.argwhere((found < 0) | (found >= table.shape[0]))[0]
         raise InvalidArgumentError(
             f"{what}: expected ids from 0 to {table.shape[0] - 1}, got {found[tuple(place)]} at {place.tolist()}; map "

@@ -113,6 +113,7 @@ class Table(AbstractTable):
                 memory = aligned_zeros(len(self) * width * layout.spec.dtype.itemsize)
             self._columns[name] = np.ndarray((len(self), width), layout.spec.dtype.name, memory)
         self._rows, self._state = self._columns["rows"], tuple(self._columns.values())[1:]
+        self._shaped = self._rows.reshape(len(self), *layout.spec.shape[1:])
         for array in self._state:
             if first := layout.optimizer and layout.optimizer.initial_state:  # zeros that are not written cost nothing
                 array.fill(first)
@@ -121,14 +122,14 @@ class Table(AbstractTable):
         return len(self._slots)
 
     def lookup(self, ids: NDArray[np.int64] | None, draws_missing: bool = True) -> NDArray[Any]:
-        row = self.layout.spec.shape[1:]
         if ids is None:
-            return self._rows.reshape(len(self), *row).copy()
+            return self._shaped.copy()
         # On one thread: the other cores have workers of their own.
-        return self._engine.gather_rows(self._rows, self._slots.of(ids.ravel()), 1).reshape(ids.shape + row)
+        rows = self._engine.gather_rows(self._rows, self._slots.of(ids.ravel()), 1)
+        return rows.reshape(ids.shape + self._shaped.shape[1:])
 
     def assign(self, ids: NDArray[np.int64] | None, rows: NDArray[Any]) -> None:
-        self._rows.reshape(len(self), *self.layout.spec.shape[1:])[... if ids is None else self._slots.of(ids)] = rows
+        self._shaped[... if ids is None else self._slots.of(ids)] = rows
 
     def draw(self, initializer: Initializer, seed: int, member: str) -> None:
         """Fill all rows with their initial values."""

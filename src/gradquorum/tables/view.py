@@ -103,7 +103,7 @@ class TableView(AbstractReader):
         self._is_frozen = False
         offsets, num_bytes = _offsets(layouts)
         memory = aligned_zeros(num_bytes) if shared is None else np.frombuffer(shared.memory.map, np.uint8)
-        self._words = np.ndarray(3, np.int64, memory)
+        self._words = np.ndarray(3, np.int64, memory).data  # its items are read faster than an array's
         rows = {name: memory[offset:] for name, offset in offsets.items() if not self._specs[name].is_keyed}
         self.tables = TableSet(layouts, options, {**rows, **(keyed or {})})
 
@@ -124,7 +124,7 @@ class TableView(AbstractReader):
 
     def _read(self, timeout: float | None, read: Callable[..., R], *arguments: Any) -> tuple[R, int]:
         """Return what is read, and its step. It waits for a load: rows from both sides of one belong to no step."""
-        deadline = Deadline(timeout)
+        deadline = None
         while True:
             self.check()
             before, step = self._words[2], self.step  # before the rows
@@ -132,7 +132,7 @@ class TableView(AbstractReader):
                 found = read(*arguments)
                 if before == self._words[2]:
                     return found, step
-            elif deadline.passed:
+            elif (deadline := deadline or Deadline(timeout)).passed:
                 raise DeadlineExceededError(f"lookup: still being loaded after {timeout} s", have=0, need=1)
             else:
                 time.sleep(_POLL_SECONDS)
@@ -166,7 +166,7 @@ class TableView(AbstractReader):
     def end(self) -> None:
         """Tell all readers that the tables are closed. Does nothing in a forked child."""
         if os.getpid() == self._process:
-            self._words[1] = True
+            self._words[1] = 1
 
     def check(self) -> None:
         """Raise unless the rows are still being kept up to date: nobody may train on frozen ones unawares."""

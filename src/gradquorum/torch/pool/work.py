@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import torch
 
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.pool import program
 from gradquorum.pool.loop import AbstractWork
 from gradquorum.pool.pickling import Packer, reduce_generator, unpack
 from gradquorum.pool.worker import Parcel
@@ -99,13 +100,17 @@ class Backward(AbstractWork[BackwardStep]):
             return reduce
 
         packer, link = Packer(stays_here=self._is_inline), self._placement.link()
+        if not self._is_inline:
+            packer.add(program.arguments(), "sys.argv")
         for what, thing, rest in ("model", model, as_state), ("loss_of", self._loss_of, as_input):
             try:
                 packer.add(thing, what, reducer(rest))
             except ForeignTensorError as error:
                 name = name_in(self._root if thing is model else thing, error.args[0])
                 raise foreign_tensor(f"{what}: {name}", error.args[0]) from None
-        return Parcel(packer.add(_Call(Job, (model, self._loss_of, link, self._num_threads)), "model").finish())
+        if not self._is_inline:
+            packer.add(program.variables(), "the variables of modules")
+        return Parcel(packer.add(program.Call(Job, (model, self._loss_of, link, self._num_threads)), "model").finish())
 
     def pack(self, batch: Any, what: str) -> bytes:
         try:
@@ -203,16 +208,6 @@ def _summed(gradients: list[Mapping[str, Any]]) -> dict[str, Any]:
             else:
                 sums[name] = gradient + total if total.is_sparse else total.add_(gradient)
     return sums
-
-
-class _Call(NamedTuple):
-    """Is unpickled as the result of a call."""
-
-    function: Any
-    arguments: tuple[Any, ...]
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return self.function, self.arguments
 
 
 def _reduce_parameter(parameter: Any) -> tuple[Any, ...]:
