@@ -301,6 +301,39 @@ def test_dense_gradient_of_a_large_table_gets_one_line_of_advice(caplog):
     assert [record.getMessage()[-24:] for record in caplog.records] == ["make it with sparse=True"]
 
 
+@pytest.mark.parametrize(
+    ("calls", "num_warnings"), [("zero_grad step", 1), ("step zero_grad step", 0), ("zero_grad", 0)]
+)
+def test_zero_grad_before_the_step_gets_one_warning(caplog, calls, num_warnings):
+    optimizer = torch.optim.SGD((model := nn.Linear(1, 1)).parameters())
+    with gq.torch.WorkerPool(model, 0) as pool:
+        for _ in pool.backward(lambda model, _: model.weight.sum(), range(3)):
+            [getattr(optimizer, name)() for name in calls.split()]
+    assert caplog.text.count("Delete the zero_grad()") == num_warnings
+
+
+@pytest.mark.parametrize(("step", "seed", "num_warnings"), [(0, 0, 1), (1, 0, 0), (0, 1, 0)])
+def test_second_pool_that_repeats_the_draws_of_the_first_gets_a_warning(caplog, step, seed, num_warnings):
+    model = nn.Linear(1, 1)
+    for first, given in (0, 0), (step, seed):
+        with gq.torch.WorkerPool(model, 0, seed=given) as pool:
+            pool.step = first
+            list(pool.backward(lambda model, _: model.weight.sum(), [0]))
+    assert caplog.text.count("open one pool around all epochs") == num_warnings
+
+
+def test_method_of_a_trainer_that_holds_its_pool_can_be_the_loss():
+    class Trainer:
+        def loss(self, model, batch):
+            return self.model.bias.sum() * batch
+
+    trainer = Trainer()
+    trainer.model = nn.Linear(1, 1)
+    with gq.torch.WorkerPool(trainer.model, 0) as trainer.pool:
+        next(trainer.pool.backward(trainer.loss, [3]))
+    assert trainer.model.bias.grad == 3
+
+
 def test_settings_of_the_chief_travel_and_its_generator_is_left_alone(pool_for, request):
     def loss_of(model, batch):
         output = model(torch.ones(1, 1, dtype=torch.float32))
@@ -363,6 +396,7 @@ OUTSIDE = nn.Linear(1, 1)
             0,
             "expected only the model's",
         ),
+        (lambda model, ids: (loss := model(ids), loss.backward(retain_graph=True)), BATCHES[0], "delete its backward"),
         (call, torch.ones(2, requires_grad=True), "batch 0: expected only the model's parameters"),
         (call, (one for one in ()), "batch 0: expected something that can be pickled"),
     ],

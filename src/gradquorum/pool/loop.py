@@ -17,6 +17,7 @@ from gradquorum.core.inputs.arrays import as_real
 from gradquorum.pool.actors import ActorCrew
 from gradquorum.pool.crew import AbstractCrew, InlineCrew, worker_environment
 from gradquorum.pool.dispatcher import Dispatcher, Plan
+from gradquorum.pool.pickling import StaysInChief
 from gradquorum.pool.processes import ProcessCrew
 from gradquorum.pool.schedule import PoolWorkerStats
 from gradquorum.pool.worker import Parcel, Task, Worker
@@ -62,7 +63,7 @@ class AbstractWork(ABC, Generic[S]):
         """Check what the loop's body has done."""
 
 
-class Steps(Iterator[S]):
+class Steps(StaysInChief, Iterator[S]):
     """The steps of one loop of a pool. They are computed as they are asked for."""
 
     def __init__(self, steps: Generator[S, None, None]) -> None:
@@ -260,7 +261,7 @@ def _close_crew(crew: AbstractCrew, process: int) -> None:
         crew.close()
 
 
-class AbstractPool(ABC):
+class AbstractPool(StaysInChief, ABC):
     """Base of the pools: what they do apart from their loop."""
 
     _chief: Chief
@@ -289,4 +290,4 @@ class AbstractPool(ABC):
         self.close()
 
     def __reduce__(self) -> Any:
-        raise TypeError("a pool stays in its process; let the function that it runs capture only what it needs")
+        raise TypeError("a pool stays in its process, and cannot be pickled or copied")

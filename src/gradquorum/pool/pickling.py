@@ -41,6 +41,10 @@ class Known:
 NOTHING_KNOWN = Known()
 
 
+class StaysInChief:
+    """Base of what is None in a worker: a trainer whose method is the loss may well hold its pool."""
+
+
 class Packer(cloudpickle.Pickler):  # type: ignore[misc]
     """Pickles several objects into one message, in which they may share parts."""
 
@@ -81,6 +85,8 @@ class Packer(cloudpickle.Pickler):  # type: ignore[misc]
         """Return how to rebuild an object that is not one of Python's basic ones."""
         if id(thing) in self._known.places:
             return _known, (self._known.places[id(thing)],)
+        if isinstance(thing, StaysInChief):
+            return type(None), ()
         if isinstance(thing, type):
             if thing in _senders_ids:
                 return _own_class, (_senders_ids[thing],)

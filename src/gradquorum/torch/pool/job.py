@@ -141,6 +141,11 @@ class Job(AbstractJob):
                 returned = self._loss_of(self._model.root, batch)
             loss, output = returned if isinstance(returned, tuple | list) and len(returned) == 2 else (returned, None)
             _check_loss(loss, needs_gradient=share > 0)
+            if any(parameter.grad is not None for parameter in self._model.parameters.values()):
+                raise InvalidArgumentError(
+                    "loss_of: expected it only to return the loss, got one that has made gradients; delete its "
+                    "backward(), which the pool calls"
+                )
             if share > 0:  # the mean loss of an empty batch is NaN
                 (loss * share).backward()
         return loss, output

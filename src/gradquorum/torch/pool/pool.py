@@ -12,6 +12,7 @@ from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.pool.loop import AbstractPool, Chief, Steps
 from gradquorum.torch.parameters import check_model
+from gradquorum.torch.pool.advice import Advisor
 from gradquorum.torch.pool.on_ray import RayPlacement
 from gradquorum.torch.pool.one_machine import SharedPlacement
 from gradquorum.torch.pool.placement import AbstractPlacement
@@ -67,7 +68,7 @@ class WorkerPool(AbstractPool):
     ) -> None:
         check_model(model)
         self._chief = Chief(num_workers, batches_per_step, seed, threads_per_worker)
-        self._model, self._advised = model, set[str]()
+        self._model, self._advisor = model, Advisor(model, seed)
         self._placement: AbstractPlacement = (
             SharedPlacement(model, self._chief.batches_per_step)
             if target is None
@@ -117,7 +118,7 @@ class WorkerPool(AbstractPool):
         threads = None if self._chief.is_inline else self._chief.num_threads
 
         def make_work() -> Backward:
-            return Backward(self._model, loss_of, self._placement, threads, self._advised)
+            return Backward(self._model, loss_of, self._placement, threads, self._advisor)
 
         return self._chief.loop(make_work, batches, weight, prefetch, timeout)
 
@@ -140,4 +141,5 @@ class WorkerPool(AbstractPool):
     def close(self) -> None:
         """End the workers, and make the model an ordinary one again. Twice does nothing."""
         if self._chief.close():
+            self._advisor.close()
             self._placement.close()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable, Hashable, Mapping
 from typing import Any, NamedTuple
@@ -15,6 +14,7 @@ from gradquorum.pool.loop import AbstractWork
 from gradquorum.pool.pickling import Packer, reduce_generator, unpack
 from gradquorum.pool.worker import Parcel
 from gradquorum.torch.gradients import like_parameter
+from gradquorum.torch.pool.advice import Advisor
 from gradquorum.torch.pool.captures import ForeignTensorError, foreign_tensor, name_in
 from gradquorum.torch.pool.job import SETTINGS, Job, Model, Settings
 from gradquorum.torch.pool.placement import AbstractPlacement
@@ -22,10 +22,6 @@ from gradquorum.torch.pool.state import Change, Key, ModelState
 from gradquorum.torch.pool.tensors import as_input, as_state, has_graph, set_attributes
 
 _HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
-_LARGE_TABLE = 1 << 20
-"""Numbers."""
-
-_logger = logging.getLogger("gradquorum")
 
 
 class BackwardStep(NamedTuple):
@@ -64,11 +60,11 @@ class Backward(AbstractWork[BackwardStep]):
         loss_of: Callable[..., Any],
         placement: AbstractPlacement,
         threads: int | None,
-        advised: set[str],
+        advisor: Advisor,
     ) -> None:
-        """Without `threads`, the job stays in this process. `advised` has the tables that the log has spoken of."""
+        """Without `threads`, the job stays in this process."""
         self._root, self._loss_of, self._placement = root, loss_of, placement
-        self._num_threads, self._is_inline, self._advised = threads, threads is None, advised
+        self._num_threads, self._is_inline, self._advisor = threads, threads is None, advisor
         self._structure: Any = None
         self._follow_structure()
 
@@ -162,6 +158,7 @@ class Backward(AbstractWork[BackwardStep]):
         for key, (value, is_in_place) in changes[0].items():
             self._state.set(key, value, self._state.get(key) if is_in_place else None)
         self._assign(sums)
+        self._advisor.after_backward(number, self._model.parameters, sums)
         terms = [loss * share for loss, share in zip(losses, weights, strict=True) if share]
         return BackwardStep(number, sum(terms) if terms else math.nan, list(outputs), len(results))
 
@@ -172,8 +169,6 @@ class Backward(AbstractWork[BackwardStep]):
             gradient = sums.get(name)
             if gradient is not None:
                 gradient = gradient.coalesce() if gradient.is_sparse else like_parameter(gradient, parameter)
-                if not gradient.is_sparse and gradient.numel() >= _LARGE_TABLE and name not in self._advised:
-                    self._advise(name)
                 if parameter._backward_hooks or parameter._post_accumulate_grad_hooks:  # noqa: SLF001
                     hooked[parameter], gradient = gradient, None
             parameter.grad = gradient
@@ -182,16 +177,6 @@ class Backward(AbstractWork[BackwardStep]):
         for parameter in hooked:
             if parameter.grad is not None and parameter.grad.is_sparse:
                 parameter.grad = parameter.grad.coalesce()
-
-    def _advise(self, name: str) -> None:
-        self._advised.add(name)
-        module = self._model.modules[name.rpartition(".")[0]]
-        if isinstance(module, torch.nn.Embedding | torch.nn.EmbeddingBag):
-            _logger.warning(
-                "%s gets a dense gradient, so each batch costs as much as the whole table: %s",
-                name,
-                "penalise or score only the rows of the batch" if module.sparse else "make it with sparse=True",
-            )
 
     def abort(self) -> None:
         self._placement.abort()
