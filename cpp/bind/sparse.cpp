@@ -187,13 +187,13 @@ class SparseReducer {
       const UnlockedFor unlocked(num_bytes + n * sizeof(std::int64_t));
       core.ids = copied(ids.data(), n * sizeof(std::int64_t));  // Looked at instead of what others may write.
       const std::int64_t* const ordered = core.ids.as<std::int64_t>();
-      for (std::size_t i = 0; i < n; ++i) ascending &= ordered[i] >= 0 && (i == 0 || ordered[i] > ordered[i - 1]);
+      for (std::size_t i = 1; i < n; ++i) ascending &= ordered[i] > ordered[i - 1];
       if (core.compacted) core.counts64 = copied(touched.data(), n * sizeof(std::int64_t));
       core.owned = copied(values.data(), num_bytes);
       core.values = core.owned.bytes();
       core.sketch = gq::IdSketch::for_block(ordered, n);
     }
-    if (!ascending) throw nb::value_error("indices: not ascending from 0 on");
+    if (!ascending) throw nb::value_error("indices: not ascending");
     return out;
   }
 
@@ -225,12 +225,12 @@ class SparseReducer {
     return out;
   }
 
-  /// The block, if it has ids and all of them are rows of the table.
+  /// The block, if it has ids and all of them are rows of the table. One of -1 rows is keyed, and has every id.
   static std::optional<SparseBlock> in_table(SparseBlock block, nb::handle row_shape, std::int64_t num_table_rows) {
     if (block.core.num_rows == 0) return {};
     if (block.core.width == 0 && nb::len(row_shape) > 1) return {};  // No memory bounds the dims beside one of 0.
     const std::int64_t* const ordered = block.core.ids.as<std::int64_t>();
-    if (ordered[0] < 0 || ordered[block.core.num_rows - 1] >= num_table_rows) return {};
+    if (num_table_rows != -1 && (ordered[0] < 0 || ordered[block.core.num_rows - 1] >= num_table_rows)) return {};
     return block;
   }
 

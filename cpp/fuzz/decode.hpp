@@ -49,7 +49,7 @@ inline gq::Spec decode_spec(Bytes& bytes) {
   return spec;
 }
 
-/// An id: near, far, at the ends of int64, or any bits. Negative ones too: nobody asks for them, nothing may break.
+/// An id: near, far, at the ends of int64, or any bits.
 inline std::int64_t decode_id(Bytes& bytes, std::size_t kind) {
   using Limits = std::numeric_limits<std::int64_t>;
   const auto small = static_cast<std::int64_t>(bytes.below(256));
@@ -130,8 +130,7 @@ struct FuzzLog {
     const std::vector<const gq::Block*> all = log();
     const Expected expected = model_of(spec, offers, width);
     const std::size_t distinct = gq::distinct_rows(all.data(), all.size());
-    if (expected.ids.size() <= gq::IdSet::capacity && (expected.ids.empty() || expected.ids[0] >= 0))
-      CHECK(distinct == expected.ids.size());
+    if (expected.ids.size() <= gq::IdSet::capacity) CHECK(distinct == expected.ids.size());
     const auto count = static_cast<std::int64_t>(offers.size());
     check_merged(spec, gq::merge_log(spec, all.data(), all.size(), width, count, consume), expected, width);
   }

@@ -33,6 +33,8 @@ void test_few_ids_are_counted_exactly_whatever_the_salt() {
     std::vector<std::int64_t> ids(4 * capacity);  // More than its table has places.
     for (std::size_t i = 0; i < ids.size(); ++i) ids[i] = static_cast<std::int64_t>(i << shift);
     ids[1] = std::numeric_limits<std::int64_t>::max();
+    ids[2] = std::numeric_limits<std::int64_t>::min();
+    ids[3] = -1;
     gq::IdSet set;
     CHECK(set.add(ids.data(), 100) && set.size() == 100);
     for (int again = 0; again < 2; ++again) CHECK(set.add(ids.data(), capacity) && set.size() == capacity);

@@ -119,7 +119,6 @@ GOOD = {
 BAD = {
     "descending": {"indices": np.array([2, 1])},
     "repeated": {"indices": np.array([2, 2])},
-    "negative": {"indices": np.array([-1, 2])},
     "more ids": {"indices": np.arange(3)},
     "ids of 32 bits": {"indices": np.arange(2, dtype=np.int32)},
     "vector of rows": {"rows": np.ones(2, np.float32)},

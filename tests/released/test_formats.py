@@ -10,13 +10,16 @@ import shutil
 import sys
 from pathlib import Path
 
+import msgspec
 import numpy as np
 import pytest
 
 import gradquorum as gq
 from gradquorum.core.checkpoint.files import read_checkpoint
+from gradquorum.core.checkpoint.spec import to_saved
 from gradquorum.core.inputs.specs import AbstractSpec, Options
 from gradquorum.ray import Target
+from gradquorum.targets.process.protocol.codec import to_spec
 from gradquorum.targets.ray.coordinator.checkpoints import CheckpointFile
 from tests.released import samples
 from tests.support import unchanged
@@ -43,6 +46,35 @@ def test_folder_with_journals_delivers_the_same_bits(tmp_path):
         for name, expected in EXPECTED.items():
             with gq.attach(name, server) as acc:
                 assert samples.drain(acc) == expected, name
+
+
+@pytest.mark.parametrize("name", EXPECTED)
+def test_spec_without_keyed_members_is_stored_as_before_there_were_any(name):
+    with samples.make(name) as acc:
+        saved, sent = (msgspec.json.encode(convert(acc._spec)) for convert in (to_saved, to_spec))
+    assert saved in (FILES[2] / f"{name}.safetensors").read_bytes()
+    assert msgspec.json.encode(sent.decode()) in (FORMATS / "2" / "server" / f"{name}.safetensors").read_bytes()
+
+
+def keyed_round(group):
+    """Check the round of the files in `keyed`: ones for the ids -1 and -2**63, then twos for 2**63 - 1 and -1."""
+    ids, values, _ = group.take(2, timeout=0)["emb"]
+    assert (ids.tolist(), values.tolist()) == ([-(2**63), -1, 2**63 - 1], [[1], [3], [2]])
+
+
+def test_file_of_a_keyed_round_loads(engine):
+    with gq.AccumulatorGroup({"emb": gq.SparseSpec("float32", (None, 1), "SUM", keyed=True)}, engine=engine) as group:
+        group.load(FORMATS / "2" / "keyed" / "round.safetensors")
+        keyed_round(group)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="servers need Linux")
+def test_journal_of_a_keyed_round_is_replayed(tmp_path):
+    folder = shutil.copytree(FORMATS / "2" / "keyed" / "server", tmp_path / "rounds")
+    assert (folder / "hashes.journal").stat().st_size
+    with gq.Server(checkpoint=folder) as server, gq.attach("hashes", server) as group:
+        keyed_round(group)
+        assert group.apply({"emb": ([-5], [[1.0]])}, group.global_step)
 
 
 @pytest.mark.parametrize("version", FILES)

@@ -5,6 +5,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <cstring>
+#include <utility>
 
 #include "gradquorum/pool.hpp"
 #include "gradquorum/threshold.hpp"
@@ -23,7 +24,7 @@ inline std::uint64_t hash_id(std::int64_t id, std::uint64_t salt) {
   return hash ^ (hash >> 32);
 }
 
-/// A set of few ids, none of them negative.
+/// A set of few ids.
 class IdSet {
  public:
   /// Most ids that it holds: those of the largest block without a sketch.
@@ -39,6 +40,10 @@ class IdSet {
     std::size_t size = size_;
     for (std::size_t i = 0; i < count && size <= capacity; ++i) {
       const std::uint64_t key = ~static_cast<std::uint64_t>(ids[i]);
+      if (key == 0) {
+        size += !std::exchange(has_minus_one_, true);
+        continue;
+      }
       std::size_t at = hash_id(ids[i], salt) % num_places;
       // One comparison for both ends of the search: a free place, or the same id.
       while (std::min(table[at], table[at] ^ key) != 0) at = (at + 1) % num_places;
@@ -57,6 +62,7 @@ class IdSet {
 
   Buffer table_;  ///< uint64 [num_places], open addressing: the complement of an id, or 0.
   std::size_t size_ = 0;
+  bool has_minus_one_ = false;  ///< The id whose complement looks like a free place.
 };
 
 /// A HyperLogLog: the leading bits of a hash choose a register, which keeps the highest place of a lowest set bit.

@@ -102,7 +102,7 @@ class AbstractSparseReducer(ABC):
 
         Plain are int64 ids `[n]` from 0 to below `num_table_rows`, and values `[n, *row_shape]` of the dtype, n above
         0, both in contiguous NumPy arrays or from `coo_memory`. None for all others, right or wrong: they need a
-        closer look.
+        closer look. With -1 for `num_table_rows` all ids are plain.
 
         Raises:
             MemoryError: there is no room.

@@ -52,7 +52,7 @@ def fast_path(spec: RoundSpec, reducer: Any) -> tuple[Callable[..., Any] | None,
     """Return the settings of the fast path of apply, given the reducer of the first member.
 
     That is how to make a block (None if the round is not of the kind), the row shape (None for any), and the rows of
-    the table.
+    the table (-1 if it is keyed).
     """
     member, *others = spec.members.values()
     rows, *row_shape = member.shape or (None,)
@@ -61,4 +61,5 @@ def fast_path(spec: RoundSpec, reducer: Any) -> tuple[Callable[..., Any] | None,
     if spec.policy.weighs:  # what a block weighs depends on the step
         return None, None, 0
     known = tuple(size for size in row_shape if size is not None)
-    return reducer.plain_block, known if member.shape else None, MAX_INT64 if rows is None else rows
+    num_rows = -1 if member.keyed else MAX_INT64 if rows is None else rows
+    return reducer.plain_block, known if member.shape else None, num_rows

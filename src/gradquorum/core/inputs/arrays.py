@@ -15,7 +15,10 @@ from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError, no_m
 from gradquorum.core.inputs.frameworks import check_concrete, from_torch, is_tensorflow, is_torch
 
 MAX_INT64 = 2**63 - 1
-_HASHES = "Ids have 63 bits: for hashes write {}, or take them modulo the rows of the table, if it declares them"
+_HASHES = (
+    "Ids have 63 bits, except in a group's SparseSpec(..., keyed=True). Use that for hashes, or write {}, or take them "
+    "modulo the rows of the table, if it declares them"
+)
 HASHES_IN_ARRAY = _HASHES.format("`np.asarray(ids).astype(np.int64) & (2**63 - 1)`")
 _HASHES_IN_LIST = _HASHES.format("`[int(i) & (2**63 - 1) for i in ids]`")
 _NO_ARRAYS = (int, float, complex, list, tuple, range)

@@ -125,11 +125,10 @@ def to_spec(spec: RoundSpec) -> m.Spec:
     members = tuple(
         m.MemberSpec(
             to_text(name),
-            isinstance(member, SparseSpec),
+            "keyed" if member.keyed else isinstance(member, SparseSpec),
             to_text(member.dtype.name),
             member.shape,
             to_text(member.reduction_type),
-            member.keyed,
         )
         for name, member in spec.members.items()
     )
@@ -152,7 +151,7 @@ def from_spec(spec: m.Spec) -> RoundSpec:
         raise InvalidArgumentError("members: expected at least one")
     members: dict[str, SparseSpec | DenseSpec] = {}
     for member in spec.members:
-        kind: Any = functools.partial(SparseSpec, keyed=member.keyed) if member.sparse else DenseSpec
+        kind: Any = functools.partial(SparseSpec, keyed=member.sparse == "keyed") if member.sparse else DenseSpec
         reduction: Any = from_text(member.reduction_type)
         members[from_text(member.name)] = kind(from_text(member.dtype), member.shape, reduction)
     return RoundSpec(from_text(spec.kind), members, Options(staleness=from_words(spec.staleness), **spec.options))

@@ -8,7 +8,7 @@ Every message is a msgpack array that begins with its number. A message that can
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct
 
@@ -16,7 +16,7 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.rounds.activity import Recording
 from gradquorum.core.rounds.records import Overview
 
-VERSION = 2
+VERSION = 3
 """Protocol version. The handshake fails with a clear error if client and server differ."""
 MAX_MESSAGE_BYTES = 1 << 20
 """Limit on the length of a request."""
@@ -55,15 +55,15 @@ class Part(_Message):
 Parts = Annotated[tuple[Part, ...], Meta(max_length=MAX_MEMBERS)]
 
 
-class MemberSpec(_Message, omit_defaults=True):
+class MemberSpec(_Message):
     """One member of a round."""
 
     name: Text
-    sparse: bool
+    sparse: bool | Literal["keyed"]
+    """Not a field of its own: a release without keyed members would skip that, and misread a checkpoint."""
     dtype: Annotated[bytes, Meta(max_length=32)]
     shape: Annotated[tuple[Size | None, ...], Meta(max_length=64)]
     reduction_type: Annotated[bytes, Meta(max_length=32)]
-    keyed: bool = False
 
 
 class Spec(_Message):
