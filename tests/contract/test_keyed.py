@@ -1,5 +1,9 @@
 """Keyed members of `Parameters` on every target, beside two oracles: a dict, and the fixed table (docs/keyed.md)."""
 
+import contextlib
+import errno
+import itertools
+import os
 import pickle
 
 import numpy as np
@@ -8,9 +12,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import gradquorum as gq
+from gradquorum.core.system import growing
 from gradquorum.optim import SGD, Adagrad, RowWiseAdagrad, SparseAdam
 from gradquorum.tables import key_index
-from tests.support import TIMEOUT, is_on_ray
+from tests.support import TIMEOUT, is_on_ray, look_into
 
 KEYED = {"emb": gq.SparseSpec("float64", (None, 2), "SUM", keyed=True)}
 INIT = gq.init.Uniform(-1, 1)
@@ -225,3 +230,79 @@ def test_checkpoint_of_another_kind_of_table_is_refused_both_ways(make, tmp_path
         with pytest.raises(gq.InvalidArgumentError, match="got a keyed table"):
             fixed.load(tmp_path / "keyed")
         assert keyed.num_rows("emb") == 1
+
+
+@contextlib.contextmanager
+def memory_running_out(group, num_granted):
+    """Let keyed tables grow only so many more times, and by no more than they ask for. On Ray, of the last shard."""
+
+    def limit(_):
+        allocate, calls = os.posix_fallocate, itertools.count()
+
+        def limited(descriptor, offset, length):
+            if offset >= growing._REGION_BYTES and next(calls) >= num_granted:  # not for a server's own memory
+                raise OSError(errno.ENOSPC, "No space left on device")
+            allocate(descriptor, offset, length)
+
+        limited.before = allocate, growing._STEP_BYTES
+        os.posix_fallocate, growing._STEP_BYTES = limited, 0
+
+    def lift(_):
+        os.posix_fallocate, growing._STEP_BYTES = os.posix_fallocate.before
+
+    def call(function):
+        look_into(group._target._client.shards[-1], function) if is_on_ray(group) else function(None)
+
+    call(limit)
+    try:
+        yield
+    finally:
+        call(lift)
+
+
+def test_memory_that_runs_out_at_any_point_changes_nothing_and_keeps_the_round(make, tmp_path):
+    for action in "update", "assign", "load":  # not parameters: each is to run on each target
+        check_memory_running_out(make, tmp_path / action, action)
+
+
+def check_memory_running_out(make, tmp_path, action):
+    members = {"fixed": gq.SparseSpec("float64", (3, 2)), "first": KEYED["emb"], **KEYED}
+    ids = np.arange(-500, 500)
+
+    def apply(params, ids):
+        rows = np.ones((len(ids), 2))
+        params._group.apply({"fixed": ([1], rows[:1]), "first": (ids, rows), "emb": (ids[::2], rows[::2])}, params.step)
+
+    def made(group):
+        params = gq.Parameters(group, Adagrad(1.0), init=INIT, admit_after={"first": 2}, evict_after=5)
+        apply(params, [-1, 0, 2**62]), params.update(1, timeout=TIMEOUT), apply(params, ids)
+        return params
+
+    def content(params):
+        keyed = [(as_dict(rows), rows.clock) for rows in map(params.export_rows, ("first", "emb"))]
+        return params.step, params.export("fixed").tolist(), keyed
+
+    act = {
+        "update": lambda params: params.update(1, timeout=TIMEOUT),
+        "assign": lambda params: params.assign("emb", ids, np.ones((len(ids), 2))),
+        "load": lambda params: params.load(tmp_path),
+    }[action]
+    other, expected = made(gq.AccumulatorGroup(members)), made(gq.AccumulatorGroup(members))
+    other.update(1), other.save(tmp_path), act(expected)
+    with made(make.group(members)) as params:
+        before, num_failures = content(params), 0
+        while True:  # what was granted stays, so each attempt gets one allocation further
+            try:
+                with memory_running_out(params._group, min(num_failures, 1)):
+                    act(params)
+                break
+            except gq.ResourceExhaustedError as error:
+                assert "nothing has changed" in str(error) and content(params) == before
+            num_failures += 1
+            assert num_failures < 20
+        assert num_failures >= 3
+        for one in params, expected:  # which shows counts and state
+            if action == "assign":
+                one.update(1, timeout=TIMEOUT)
+            apply(one, ids), one.update(1, timeout=TIMEOUT)
+        assert content(params) == content(expected)

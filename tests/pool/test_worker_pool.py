@@ -399,3 +399,23 @@ def test_no_worker_outlives_the_chief_of_a_program_without_a_main_guard(number):
         assert len(living(workers)) == 3
         chief.send_signal(number)
         wait_until(lambda: not living(workers))
+
+
+@pytest.mark.slow
+def test_keyed_member_has_the_same_bits_on_one_worker_and_on_three(server):
+    def train(num_workers):
+        group = server.group({"emb": gq.SparseSpec("float32", (None, 2), keyed=True)}, **OPTIONS)
+        params = gq.Parameters(group, gq.optim.Adagrad(0.1), init=gq.init.Uniform(-1, 1), admit_after=2, evict_after=3)
+
+        def gradient_of(batch):
+            ids = np.random.default_rng(batch).integers(-300, 300, 50) * 0x0030_0000_0000_0001
+            return {"emb": (ids, params.lookup({"emb": ids})["emb"] - 1)}
+
+        with group, params, gq.WorkerPool(group, num_workers, batches_per_step=3) as pool:
+            for step in pool.apply(gradient_of, range(30), timeout=TIMEOUT):
+                params.update(step.num_batches, timeout=TIMEOUT)
+            rows = params.export_rows("emb")
+        assert rows.clock == 10 and 50 < len(rows.ids) < 400
+        return [array.tobytes() for array in rows[:3]]
+
+    assert train(1) == train(3)

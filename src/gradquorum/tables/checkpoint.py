@@ -63,7 +63,11 @@ class SavedTable(msgspec.Struct, omit_defaults=True):
     num_nonfinite: _Count | None = None
     """The NaNs and infinities among rows and state; release 0.2.0 did not count them."""
     keying: Keying | None = None
-    clock: _Count = 0
+    clock: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)] = 0
+
+    def __post_init__(self) -> None:
+        if (self.shape[0] < 0) != (self.keying is not None):
+            raise ValueError("expected the settings of a keyed table for a table without a size, and for no other")
 
 
 class Manifest(msgspec.Struct):

@@ -70,6 +70,8 @@ class KeyIndex:
         self._entries, self.slots = _Numbers(file.words, _NUM_ENTRIES), _Numbers(file.words, _NUM_SLOTS)
         self._swept_at = 0, 0
         """The entries and slots that the last sweep has left."""
+        self._oldest = 0
+        """That of the last `reserve`. Ids expire only when it changes, and only once it is above 0."""
         if is_new:
             self._words[_SALT] = secrets.randbits(63)
             self.clear(0)
@@ -105,16 +107,18 @@ class KeyIndex:
 
     # The writer
 
-    def reserve(self, count: int, oldest: int, *, forgets: bool) -> None:
-        """Make room for so many more ids.
+    def reserve(self, count: int, oldest: int) -> None:
+        """Make room for so many more ids. Until the clock moves, further calls for parts of them need no memory.
 
         Raises:
             ResourceExhaustedError: there is none. Nothing has changed that anybody could see.
         """
         is_full = 4 * (self._entries.num_used + count) > 3 << (self.version & 255)
         grown = zip((self._entries, self.slots), self._swept_at, strict=True)
-        if is_full or (forgets and any(one.num_used > _SWEEP_GROWTH * had + _SWEEP_FROM for one, had in grown)):
+        has_grown = any(one.num_used > _SWEEP_GROWTH * had + _SWEEP_FROM for one, had in grown)
+        if is_full or (has_grown and 0 < oldest != self._oldest):
             self._sweep(count, oldest)
+        self._oldest = oldest
         self._file.reserve(_ENTRIES, np.int64, (3,), self._entries.end_after(count))
 
     def put(self, ids: Ints, numbers: Ints, places: Ints, last: Ints | int) -> None:
@@ -135,9 +139,10 @@ class KeyIndex:
         if 1 << bits > _MAX_CELLS:
             raise ResourceExhaustedError(f"a keyed table has no room for {count} ids on one shard; take more shards")
         version = ((self.version >> 8) + 1) << 8 | bits
-        self._file.release(version >> 8 & 1)  # of a sweep that has failed
         self._file.reserve(_ENTRIES, np.int64, (3,), count)
-        return version, self._file.reserve(version >> 8 & 1, np.int64, (), 1 << bits)
+        cells = self._file.reserve(version >> 8 & 1, np.int64, (), 1 << bits)
+        cells.fill(0)  # a sweep may have failed half way
+        return version, cells
 
     def _sweep(self, count: int, oldest: int) -> None:
         """Build an index of the ids that are there, with room for so many more, and free the entries of all others."""

@@ -169,14 +169,14 @@ class KeyedTable(AbstractTable):
 
     def reserve(self, count: int) -> None:
         with self._writing():
-            self._reserve(count)
+            self._reserve(count, count)
 
-    def _reserve(self, count: int) -> None:
-        self._index.reserve(count, self._oldest(), forgets=self.keying.evict_after is not None)
-        self._columns(self._index.slots.end_after(count), reserve=True)
+    def _reserve(self, num_ids: int, num_rows: int) -> None:
+        self._index.reserve(num_ids, self._oldest())
+        self._columns(self._index.slots.end_after(num_rows), reserve=True)
 
-    def _find_for_write(self, ids: Ints) -> tuple[Ints, Ints]:
-        self._reserve(len(ids))
+    def _find_for_write(self, ids: Ints, num_new_ids: int, num_new_rows: int) -> tuple[Ints, Ints]:
+        self._reserve(num_new_ids, num_new_rows)  # first: a sweep takes the entries of expired ids away
         return self._index.find(ids, self._oldest())
 
     def _admit(self, places: Ints, at: NDArray[np.intp]) -> list[NDArray[Any]]:
@@ -190,7 +190,7 @@ class KeyedTable(AbstractTable):
     def update(self, step: RowUpdate, ids: NDArray[np.int64] | None, values: NDArray[Any], threads: int | None) -> None:
         assert ids is not None
         with self._writing():
-            numbers, places = self._find_for_write(ids)
+            numbers, places = self._find_for_write(ids, len(ids), len(ids))
             places -= places <= 0  # one more update has held those without a row
             admitted = np.flatnonzero(places <= -self.keying.admit_after)
             rows, *state = self._admit(places, admitted)
@@ -215,7 +215,9 @@ class KeyedTable(AbstractTable):
         """Write distinct `ids` with their `last`, and with `counts` or any columns. Others stay, or are fresh."""
         ids = np.ascontiguousarray(part["ids"])
         with self._writing():
-            numbers, places = self._find_for_write(ids)
+            places = self._index.find(ids, self._oldest())[1]  # all may be known: do not double the table for those
+            num_new_rows = 0 if "counts" in part else int((places <= 0).sum())
+            numbers, places = self._find_for_write(ids, int((places == 0).sum()), num_new_rows)
             if "counts" in part:
                 places = -part["counts"]
             else:

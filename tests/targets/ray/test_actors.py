@@ -358,3 +358,13 @@ def test_thread_that_closes_dropped_handles_goes_on_when_a_coordinator_answers_b
         session._dropping.put(SimpleNamespace(usable=True, release=release))
     with pytest.raises(EndOfTest):
         session._release()
+
+
+def test_shard_reserves_for_all_rows_of_a_compacted_block(engine, monkeypatch):
+    with gq.AccumulatorGroup({"emb": gq.SparseSpec("float32", (None, 1), keyed=True)}, engine=engine) as group:
+        shard = Shard(group._spec, 0, 1)
+    block = shard._reducers[0].block(np.arange(-50, 50), np.ones((100, 1), np.float32))
+    monkeypatch.setattr(shard, "_find", lambda member, entry: block)
+    monkeypatch.setattr(shard, "on_tables", lambda method, counts: asyncio.sleep(0, counts))
+    plan = SimpleNamespace(member=0, entries=[None, None])
+    assert asyncio.run(shard.reserve(shard._incarnation, [plan])) == {"emb": 200}

@@ -19,7 +19,7 @@ from gradquorum.targets.ray.cluster import find_actor
 from gradquorum.targets.ray.coordinator.binding import Binding
 from gradquorum.targets.ray.protocol.parameters import TableStatus, Version
 from tests.support import TIMEOUT, look_into, wait_for_waiters, wait_until
-from tests.tables import test_checkpoints, training
+from tests.tables import test_checkpoints, test_keyed_checkpoints, training
 
 pytestmark = pytest.mark.ray
 
@@ -75,6 +75,22 @@ def test_format_1_written_by_shards_loads_whole(target):
     with test_checkpoints.trained(0, target=target, seed=9) as params, params._group:
         params.load(GOLDEN)
         assert test_checkpoints.future_of(params) == test_checkpoints.future_of(test_checkpoints.trained(3))
+
+
+@pytest.mark.usefixtures("pooled")
+@pytest.mark.parametrize("num_shards", [1, 2, 3])
+def test_format_2_loads_whole_on_any_shards(num_shards):
+    test_keyed_checkpoints.check_golden(target=Target(num_shards))
+
+
+@pytest.mark.usefixtures("pooled")
+def test_keyed_member_refuses_bounds():
+    members = {"emb": gq.SparseSpec("float32", (None, 2), keyed=True)}
+    with (
+        gq.AccumulatorGroup(members, target=Target(2, bounds=[5])) as group,
+        pytest.raises(gq.InvalidArgumentError, match="expected a Target without bounds="),
+    ):
+        gq.Parameters(group, SGD())
 
 
 @pytest.fixture

@@ -26,6 +26,8 @@ _REGION_BYTES = 1 << 44
 _NUM_REGIONS = 16
 _STEP_BYTES = 1 << 22
 """The most that is reserved beyond what was asked for."""
+_PUNCH_HOLE = 3
+"""FALLOC_FL_PUNCH_HOLE with FALLOC_FL_KEEP_SIZE, which the `os` module lacks."""
 
 
 @functools.cache
@@ -33,7 +35,7 @@ def _libc() -> Any:
     """`mmap.mmap` would keep a descriptor open for each array."""
     libc, size = ctypes.CDLL(None, use_errno=True), ctypes.c_size_t
     libc.mmap.restype, libc.mmap.argtypes = ctypes.c_ssize_t, [size, size, *[ctypes.c_int] * 3, ctypes.c_int64]
-    libc.munmap.argtypes, libc.madvise.argtypes = [size, size], [size, size, ctypes.c_int]
+    libc.munmap.argtypes, libc.fallocate.argtypes = [size, size], [*[ctypes.c_int] * 2, *[ctypes.c_int64] * 2]
     return libc
 
 
@@ -73,6 +75,7 @@ class GrowingFile:
         array = self._arrays.get(region)
         if array is None or len(array) < length or array.shape[1:] != row:
             # A new mapping must fault all its pages in again, so take much address space unless that is limited.
+            # The old one stays until then: if this fails, the table can still be read and saved.
             is_limited = resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY
             shape = math.ceil(max(length, 1) * (1.125 if is_limited else 16)), *row
             array = np.ndarray(shape, dtype, self._map(region, max(math.prod(shape) * np.dtype(dtype).itemsize, 1)))
@@ -112,7 +115,7 @@ class GrowingFile:
         return array
 
     def release(self, region: int) -> None:
-        """Give a region's memory back. It reads as zeros from now on, in all processes."""
-        if num_bytes := self._reserved.get(region):
-            _libc().madvise(ctypes.addressof(memory := self._map(region, num_bytes)), len(memory), mmap.MADV_REMOVE)
-            del self._reserved[region]
+        """Give a region's memory back. It reads as zeros from now on, in all processes. This needs no memory."""
+        self._arrays.pop(region, None)
+        if self._reserved.pop(region, 0):
+            _libc().fallocate(self._descriptor, _PUNCH_HOLE, (region + 1) * _REGION_BYTES, _REGION_BYTES)

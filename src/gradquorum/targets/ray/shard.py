@@ -136,7 +136,7 @@ class Shard:
         counts = {}
         for plan in plans:
             held = [one for entry in plan.entries if (one := self._find(plan.member, entry)) is not None]
-            counts[self._names[plan.member]] = sum(len(one.indices if type(one) is Rows else one) for one in held)
+            counts[self._names[plan.member]] = sum(len(getattr(one, "indices", one)) for one in held)
         return await self.on_tables(ShardTables.reserve, counts)
 
     async def norm(self, incarnation: int, plans: Sequence[Plan]) -> Any:

@@ -1,0 +1,151 @@
+"""A keyed table's memory, and its readers while entries and slots are used again."""
+
+import os
+import subprocess
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import gradquorum as gq
+from gradquorum.core.engine import get_engine
+from gradquorum.core.system import growing
+from gradquorum.tables import key_index
+from tests.support import STRICT_PYTHON
+from tests.tables.churning import INIT, check_lookup, churn, make, num_bytes, update
+
+
+def run(program):
+    command = [*STRICT_PYTHON, "-W", "ignore:This process", "-m", "tests.tables.churning", program]
+    subprocess.run(command, cwd=Path(__file__).parents[2], check=True, timeout=110)
+
+
+@pytest.fixture
+def small_steps(monkeypatch):
+    monkeypatch.setattr(growing, "_STEP_BYTES", 1 << 14)
+
+
+@pytest.mark.slow
+def test_100_readers_that_are_killed_read_no_wrong_row_and_stop_nothing():
+    run("killed_readers")
+
+
+@pytest.mark.slow
+@pytest.mark.skipif("LD_PRELOAD" in os.environ, reason="AddressSanitizer needs the whole address space")
+def test_table_grows_until_it_fills_the_address_space():
+    run("limited_address_space")
+
+
+@pytest.mark.parametrize("kernel", ["find_keys", "gather_rows"])
+def test_lookup_that_is_overtaken_by_sweeps_returns_no_row_of_another_id(engine, monkeypatch, kernel):
+    table, kind = make(evict_after=3, engine=engine), type(get_engine(engine))
+    churn(table, 20)
+    original = getattr(kind, kernel)
+
+    def overtaken(self, *arguments):
+        monkeypatch.undo()
+        churn(table, 20)
+        return original(self, *arguments)
+
+    monkeypatch.setattr(kind, kernel, overtaken)
+    check_lookup(table)
+    assert table.clock == 40
+
+
+def test_slot_that_is_used_again_has_a_fresh_row_and_fresh_state(engine):
+    table = make(evict_after=1, engine=engine)
+    for number in range(20):
+        update(table, ids := np.arange(500) + 500 * number, 3.0)
+        np.testing.assert_array_equal(table.lookup(ids), INIT.draw(0, "emb", ids, 2) - 3 / np.sqrt(10))
+    assert table._index.slots.end < 5000
+
+
+@pytest.mark.parametrize("admit_after", [1, pytest.param(2, marks=pytest.mark.slow)])
+def test_memory_stays_flat_when_ids_never_come_back(small_steps, admit_after):
+    table, sizes = make(admit_after=admit_after, evict_after=10), []
+    for _ in range(6):
+        churn(table, 40)
+        sizes.append(num_bytes(table))
+    assert max(sizes) <= 1.05 * sizes[0]
+
+
+def test_memory_stays_flat_when_the_same_ids_expire_and_come_back(small_steps):
+    table = make(evict_after=1)
+    for number in range(100):
+        update(table, np.arange(500) + number % 2 * 500)
+    assert table._index.slots.end < 5000
+
+
+@pytest.mark.slow
+def test_id_that_waits_for_admission_costs_at_most_48_bytes(small_steps):
+    table = make(admit_after=2)
+    churn(table, 80, size=1000)
+    for _ in range(120):  # past two points at which the index doubles
+        churn(table, 1, size=1000)
+        assert num_bytes(table) <= 48 * 1000 * table.clock
+
+
+def test_assigning_to_ids_that_are_there_takes_no_memory(small_steps):
+    table, ids = make(16), np.arange(5000)
+    table.assign(ids, np.ones((5000, 16)))
+    before = num_bytes(table)
+    table.assign(ids, np.zeros((5000, 16)))
+    assert num_bytes(table) == before
+
+
+def test_table_is_not_swept_before_any_id_can_have_expired():
+    tables = make(evict_after=100), make()
+    for table in tables:
+        churn(table, 50)
+    assert tables[0]._index.version == tables[1]._index.version
+
+
+def test_what_was_reserved_can_be_assigned_in_pieces_without_more_memory(small_steps, monkeypatch):
+    table, ids = make(evict_after=2), np.arange(20_000) + 10**9
+    churn(table, 5)
+    table.reserve(len(ids))
+    monkeypatch.delattr(os, "posix_fallocate")
+    for piece in np.split(ids, 10):
+        table.assign(piece, np.ones((len(piece), 2)))
+    assert (table.lookup(ids) == 1).all()
+
+
+def test_sweep_that_fails_half_way_leaves_no_cells_behind(monkeypatch):
+    table = make()
+    churn(table, 1)
+    add_keys = type(table._index._engine).add_keys
+
+    def failing(*arguments):
+        add_keys(*arguments)
+        raise MemoryError
+
+    with monkeypatch.context() as patch, pytest.raises(MemoryError):
+        patch.setattr(type(table._index._engine), "add_keys", failing)
+        table.reserve(2000)
+    table.reserve(2000)
+    assert np.count_nonzero(table._index._cells(table._index.version)) == len(table)
+
+
+def test_more_ids_than_an_index_can_number_are_refused(monkeypatch):
+    table = make()
+    monkeypatch.setattr(key_index, "_MAX_CELLS", 1024)
+    churn(table, 1)
+    with pytest.raises(gq.ResourceExhaustedError, match="take more shards"):
+        churn(table, 1)
+    assert (table.clock, len(table)) == (1, 550)
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+def test_uniform_has_the_bits_of_the_initializer_on_both_engines(engine, dtype):
+    init, ids = gq.init.Uniform(-0.05, 0.3), np.array([0, -1, 2**63 - 1, -(2**63), *range(1, 2000)])
+    group = gq.AccumulatorGroup({"emb": gq.SparseSpec(dtype, (None, 19), keyed=True)}, engine=engine)
+    rows = gq.Parameters(group, gq.optim.SGD(), init=init, seed=5).lookup({"emb": ids})["emb"]
+    assert rows.tobytes() == init.draw(5, "emb", ids, 19).astype(dtype).tobytes()
+
+
+def test_giving_memory_back_needs_no_address_space(monkeypatch):
+    file = growing.GrowingFile()
+    (array := file.reserve(0, np.int64, (), 1 << 16)).fill(1)
+    monkeypatch.delattr(growing.GrowingFile, "_map")
+    file.release(0)
+    assert os.fstat(file.handle.descriptor).st_blocks * 512 < array.nbytes and not array.any()
