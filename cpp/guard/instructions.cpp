@@ -11,6 +11,7 @@
 
 #include "check.hpp"
 #include "gradquorum/dense.hpp"
+#include "gradquorum/keyed.hpp"
 #include "gradquorum/log.hpp"
 #include "gradquorum/table.hpp"
 
@@ -193,6 +194,31 @@ void run_all(gq::DType type, const std::string& suffix) {
   run("lookup, " + suffix, updating(ascending, gq::Rule::sgd, true));
 }
 
+/// The kernels of keyed tables: an index three quarters full, in which half of the ids are looked for in vain.
+void run_keyed(const std::string& set) {
+  constexpr std::size_t count = 12288, width = 32;
+  const gq::KeyCells shape(16384, 1);
+  Random random(2021);
+  std::vector<std::uint64_t> cells(shape.size());
+  std::vector<gq::KeyEntry> entries;
+  std::vector<std::int64_t> ids(2 * count), slots, numbers(ids.size()), places(ids.size());
+  std::vector<float> rows(count * width);
+  for (std::int64_t& id : ids) id = static_cast<std::int64_t>(random.bits());
+  for (std::size_t i = 0; i < count; ++i) {
+    slots.push_back(static_cast<std::int64_t>(i));
+    entries.push_back({ids[i], 0, 1});
+  }
+  run("adding keys" + set, [&] {
+    std::fill(cells.begin(), cells.end(), 0);
+    gq::add_keys(shape, cells.data(), ids.data(), slots.data(), count);
+  });
+  run("finding keys" + set, [&] {
+    gq::find_keys(shape, cells.data(), entries.data(), count, ids.data(), ids.size(), 0, numbers.data(), places.data());
+  });
+  run("drawing rows, float32" + set,
+      [&] { gq::draw_uniform(1, -1.0, 2.0, ids.data(), slots.data(), count, rows.data(), count, width); });
+}
+
 }  // namespace
 
 int main() {
@@ -215,6 +241,7 @@ int main() {
     const std::string set = wide ? " wide" : "";
     run_all(gq::DType::f32, "float32" + set);
     run_all(gq::DType::f16, "float16" + set);
+    run_keyed(set);
   }
   return 0;
 }

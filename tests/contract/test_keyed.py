@@ -260,6 +260,7 @@ def memory_running_out(group, num_granted):
         call(lift)
 
 
+@pytest.mark.slow
 def test_memory_that_runs_out_at_any_point_changes_nothing_and_keeps_the_round(make, tmp_path):
     for action in "update", "assign", "load":  # not parameters: each is to run on each target
         check_memory_running_out(make, tmp_path / action, action)

@@ -26,6 +26,7 @@ from tests.fuzz.hostile import (
 )
 
 REFERENCE = ReferenceEngine()
+INDEX_ERRORS = "an id is outside the table", "an entry's number does not fit a cell", "the index is full"
 
 
 class Made:
@@ -239,3 +240,27 @@ def _merged_dense(fuzz, rng, made, shape, foreign):
         expected = made.reference.merge([twin for _, twin, _ in sources], shape, arguments[2])
         check(same_bits(made.back(merged), expected), "dense merge: got, want", merged, expected)
     merged[...] = 1
+
+
+def keyed(fuzz, rng):
+    """An index that either engine has filled, whole or damaged, and drawn rows."""
+    salt, size = int(rng.integers(2**64, dtype=np.uint64)), 2 ** int(rng.integers(1, 8))
+    wanted = np.unique([*rng.integers(-(2**63), 2**63, size), 0, -1, -(2**63), 2**63 - 1])
+    known = rng.permutation(wanted)[: rng.integers(size + 1)]
+    cells, entries = np.zeros(size, np.int64), np.column_stack([known, rng.integers(-3, 4, (len(known), 2))])
+    _, error = fuzz.inside(pick(rng, [_native, REFERENCE]).add_keys, cells, salt, known, np.arange(len(known)))
+    check(error is None, "right keys were refused", error)
+    if is_damaged := one_in(rng, 3):
+        cells ^= rng.integers(2 ** int(rng.integers(1, 40)), size=size)
+    arguments = [cells, salt, entries, wanted, int(rng.integers(-3, 4))]
+    found, error = fuzz.inside(_native.find_keys, *arguments)
+    check(error is None and np.array_equal(found, REFERENCE.find_keys(*arguments)), "find_keys", found, error)
+    check(is_damaged or np.array_equal(found[0] >= 0, np.isin(wanted, known)), "a key was lost or invented")
+    fuzz.inside(_native.find_keys, *spoil(rng, arguments))
+
+    shape, dtype = (len(wanted), int(rng.integers(0, 20))), pick(rng, [np.float32, np.float64])
+    got, want, slots = np.zeros(shape, dtype), np.zeros(shape, dtype), rng.permutation(len(wanted))
+    low, span = (rng.normal(size=2) * 10.0 ** rng.integers(-30, 30)).tolist()
+    fuzz.inside(_native.draw_uniform, salt, low, span, wanted, got, slots)
+    REFERENCE.draw_uniform(salt, low, span, wanted, want, slots)
+    check(same_bits(got, want), "draw_uniform: got, want", got, want)

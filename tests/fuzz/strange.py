@@ -10,7 +10,7 @@ import numpy as np
 from gradquorum import _native
 from tests.fuzz.boundary import check
 from tests.fuzz.hostile import ANYTHING, anything, one_in, pick
-from tests.fuzz.raw import Made, spoil
+from tests.fuzz.raw import INDEX_ERRORS, Made, spoil
 
 
 def _bare(made):
@@ -21,15 +21,18 @@ def _bare(made):
 
 
 def _on_table(function, *arguments):
-    """Call a kernel of tables. These alone may raise IndexError, and only for the reason that they document."""
+    """Call a kernel of tables. These alone may raise IndexError, and only for the reasons that they document."""
     try:
         return [function(*arguments)]
     except IndexError as error:
-        check(str(error) == "an id is outside the table", "a foreign IndexError", error)
+        check(str(error) in INDEX_ERRORS, "a foreign IndexError", error)
         raise ValueError from error
 
 
-_gather_rows, _update_rows = (functools.partial(_on_table, one) for one in (_native.gather_rows, _native.update_rows))
+_gather_rows, _update_rows, _add_keys, _draw_uniform = (
+    functools.partial(_on_table, one)
+    for one in (_native.gather_rows, _native.update_rows, _native.add_keys, _native.draw_uniform)
+)
 
 
 def every(fuzz):
@@ -46,6 +49,8 @@ def every(fuzz):
         (sparse.distinct_bytes, [[row]]), (dense.distinct_bytes, [[value]]),
         (sparse.merge, [[row, row], (2,), 1]), (_gather_rows, [rows, ids, 1]),
         (_update_rows, ["adagrad", 0.1, 0.1, 1.0, 0.0, 0.0, rows.copy(), (rows.copy(),), ids, rows, 1]),
+        (_native.find_keys, [np.arange(4), 1, np.ones((2, 3), np.int64), ids, 0]),
+        (_add_keys, [np.zeros(64, np.int64), 1, ids, ids]), (_draw_uniform, [1, 0.0, 1.0, ids, rows.copy(), ids]),
     ]  # fmt: skip
     for function, right in calls:
         result, error = fuzz.inside(function, *right)
