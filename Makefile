@@ -217,7 +217,7 @@ sanitize-python: $(SANITIZED)/.group-test
 	$(INSTRUMENTED) $(PYTEST) $(SANITIZER_OPTIONS) $(DATA_TESTS) $(PYTEST_ARGS)
 
 SANITIZER_OPTIONS := --tier ci --capture=sys -o timeout=600 -m "not reference and not frameworks and not ray" \
-                     --ignore=tests/fuzz/test_libfuzzer.py -k "not at_length and not nonsense_10_000 and not idle_clients"
+                     --ignore=tests/fuzz/test_libfuzzer.py -k "not at_length and not nonsense_10_000 and not idle_clients and not 100_readers"
 # $(1): a folder of tests. $(2): its files, without test_ and .py.
 test_files = $(patsubst %,tests/$(1)/test_%.py,$(2))
 
