@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from gradquorum.core.errors import GradQuorumError, ResourceExhaustedError
 from gradquorum.core.system.memfd import MemoryFile, MemoryHandle, make_sealed
-from gradquorum.core.system.memory import available_bytes
+from gradquorum.core.system.memory import LARGE_BYTES, available_bytes
 
 _REGION_BYTES = 1 << 44
 _NUM_REGIONS = 16
@@ -65,6 +65,8 @@ class GrowingFile:
         self._descriptor = self._file.handle().descriptor
         self._arrays: dict[int, NDArray[Any]] = {}
         self._reserved: dict[int, int] = {}
+        self._allowance = _STEP_BYTES
+        """The bytes that it may reserve before it asks again how many are left, which is slow."""
 
     def array(self, region: int, dtype: Any, row: tuple[int, ...], length: int) -> NDArray[Any]:
         """Return the first rows of a region's array. Arrays that were returned before stay valid.
@@ -102,7 +104,9 @@ class GrowingFile:
         if needed > had:
             end = needed + min(needed, _STEP_BYTES)
             try:
-                if end > _REGION_BYTES or (end >= _STEP_BYTES and end - had > available_bytes()):
+                if end - had > self._allowance:
+                    self._allowance = min(available_bytes(), end - had + LARGE_BYTES)
+                if end > _REGION_BYTES or end - had > self._allowance:
                     raise MemoryError("the machine or the container has none left")
                 os.posix_fallocate(self._descriptor, (region + 1) * _REGION_BYTES + had, end - had)
             except (MemoryError, OSError) as error:
@@ -112,6 +116,7 @@ class GrowingFile:
                     needed_bytes=end - had,
                 ) from error
             self._reserved[region] = end
+            self._allowance -= end - had
         return array
 
     def release(self, region: int) -> None:
