@@ -18,7 +18,11 @@ PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "CHANGELOG.md", *s
 def test_examples_print_what_the_page_says(name):
     if name == "checkpoints.md":
         pytest.importorskip("safetensors")
-    done = doctest.testfile(str(DOCS / name), module_relative=False)
+    text = (DOCS / name).read_text(encoding="utf-8")
+    text = re.sub(r"^## In PyTorch$.*?(?=^## )", "", text, flags=re.MULTILINE | re.DOTALL)  # tests/torch runs that
+    done = doctest.DocTestRunner().run(
+        doctest.DocTestParser().get_doctest(text, {"__name__": "__main__"}, name, None, 0)
+    )
     assert done.attempted > 5
     assert not done.failed
 

@@ -1,6 +1,7 @@
 """Keyed embeddings in one process."""
 
 import copy
+import doctest
 import io
 import pickle
 
@@ -9,6 +10,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.core.system import growing
+from tests.resuming import ROOT
 
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
@@ -118,6 +120,13 @@ def test_each_optimizer_has_its_own_state_which_outlasts_a_change_of_dtype():
     assert [one.state_dict()["state"][0]["sum"].tolist() for one in (first, second)] == [[[3]], [[1]]]
 
 
+def test_half_precision_is_for_the_output_and_the_table_keeps_its_own():
+    table = copy.deepcopy(gqt.KeyedEmbedding(1, init=None).bfloat16())
+    (rows := table([7])).sum().backward()
+    optim.SGD(table.parameters(), 1.001).step()
+    assert rows.dtype is torch.bfloat16 and table.export_rows().rows.item() == np.float32(-1.001)
+
+
 def test_pytorchs_clipping_scaler_hooks_and_anomaly_detection_see_the_gradient():
     table, scaler, kept = gqt.KeyedEmbedding(1, init=None), torch.amp.GradScaler("cpu"), []
     optimizer = optim.SGD(table.parameters(), 1.0)
@@ -183,3 +192,47 @@ def test_bad_input_is_refused_and_changes_nothing():
         with pytest.raises(RuntimeError, match=words):
             table.load_state_dict(other, strict=False)
     assert_same(table.state_dict(), state)
+
+
+@pytest.mark.parametrize("through", ["micro-batches", "take", "take_grad"])
+def test_gradients_that_go_through_a_round_are_those_that_autograd_adds(through):
+    model, plain = Model(), Model()
+    micro_batches = gqt.MicroBatchAccumulator(model.parameters(), 2, reduction_type="SUM")
+    group = gq.AccumulatorGroup(gqt.module_specs(model, "SUM"))
+    for ids in BATCHES[:2]:
+        model.zero_grad()
+        for one in model, plain:
+            one(ids).backward()
+        micro_batches.step() if through == "micro-batches" else gqt.apply_grad(group, model)
+    if through != "micro-batches":
+        gqt.assign_grads(
+            dict(model.named_parameters()), group.take(2) if through == "take" else gqt.take_grad(group, 2)
+        )
+    for one in model, plain:
+        optim.Adagrad(one.parameters(), initial_accumulator_value=1).step()
+    assert_same(model.state_dict(), plain.state_dict())
+
+
+def test_replica_trains_like_the_model_and_its_rows_come_back():
+    model, plain = (Model(admit_after=2, evict_after=3) for _ in range(2))
+    for one in model, plain:
+        one.user.assign(BATCHES[0], torch.ones(6, 3))
+    train(plain, optim.Adagrad(plain.parameters(), 0.1), BATCHES)
+    group, params = gqt.make_parameters(model, gq.optim.Adagrad(0.1))
+    replica = gqt.make_replica(model, params)
+    for step, ids in enumerate(BATCHES):
+        replica.zero_grad()
+        replica(ids).backward()
+        gqt.apply_grad(group, replica, local_step=step)
+        params.update(1)
+    gqt.load_parameters(model, params)
+    for one in replica, model:
+        assert_same(one.user.export_rows(), plain.user.export_rows())
+        assert len(one.tags) == len(plain.tags)
+        for is_training in True, False:
+            assert_same(one.train(is_training)(IDS[:6]), plain.train(is_training)(IDS[:6]))
+
+
+def test_examples_print_what_the_page_says():
+    done = doctest.testfile(str(ROOT / "docs" / "keyed.md"), module_relative=False)
+    assert done.attempted > 15 and not done.failed

@@ -147,11 +147,8 @@ class Table(AbstractTable):
         self.num_updates += 1
 
     def parts(self, num_rows: int) -> Iterator[Part]:
-        return map(self.part, slices(len(self), num_rows))
-
-    def part(self, slots: slice) -> Part:
-        """Return one of `parts`, for a range of slots below the table's length."""
-        return {"ids": self._slots.ids(slots), **{name: array[slots] for name, array in self._columns.items()}}
+        for slots in slices(len(self), num_rows):
+            yield {"ids": self._slots.ids(slots), **{name: array[slots] for name, array in self._columns.items()}}
 
     def restore(self, part: Mapping[str, NDArray[Any]]) -> None:
         ours = self.layout.share.find(part["ids"])

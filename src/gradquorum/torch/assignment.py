@@ -13,7 +13,8 @@ from gradquorum.core.errors import GradQuorumError, InvalidArgumentError, Invali
 from gradquorum.core.inputs.names import renamed
 from gradquorum.core.values.gradients import GroupGradient, IndexedSlices, SparseGradient
 from gradquorum.torch.arguments import gradient_dtype
-from gradquorum.torch.gradients import as_sparse_tensor, as_tensor, like_parameter, without_rows
+from gradquorum.torch.gradients import as_sparse_grad, as_tensor, like_parameter, without_rows
+from gradquorum.torch.keyed_weight import is_keyed
 
 
 def assign_grads(parameters: Any, gradients: Any) -> None:
@@ -106,8 +107,8 @@ def grad_for(name: str, parameter: Any, gradient: Any) -> Any:
     if isinstance(gradient, SparseGradient):
         gradient = gradient.as_indexed_slices()
     if isinstance(gradient, IndexedSlices):
-        _check_reduced(name, gradient, size)
-        tensor = as_sparse_tensor(gradient.indices, gradient.values, size)
+        _check_reduced(name, gradient, (-1, *size[1:]) if is_keyed(parameter) else size)
+        tensor = as_sparse_grad(parameter, gradient.indices, gradient.values)
     elif isinstance(gradient, torch.Tensor):
         tensor = gradient.detach()
     elif isinstance(gradient, np.ndarray):
@@ -131,7 +132,7 @@ def _has_no_rows(gradient: Any) -> bool:
 
 
 def _check_reduced(name: str, gradient: IndexedSlices, size: tuple[int, ...]) -> None:
-    """Check that slices are coalesced, as a take returns them, and fit a table of that size."""
+    """Check that slices are coalesced, as a take returns them, and fit a table of that size, or of -1 rows."""
     indices, values, shape = gradient.indices, gradient.values, gradient.dense_shape
     if not isinstance(indices, np.ndarray) or not isinstance(values, np.ndarray) or indices.dtype != np.int64:
         raise InvalidArgumentError(f"{name}: expected the arrays that a take returns, got others; apply them first")
@@ -141,8 +142,9 @@ def _check_reduced(name: str, gradient: IndexedSlices, size: tuple[int, ...]) ->
         raise InvalidArgumentError(
             f"{name}: expected a gradient of shape {list(size)}, got {list(got)} with values {list(values.shape)}"
         )
-    if len(indices) and not (indices[0] >= 0 and indices[-1] < rows and (indices[1:] > indices[:-1]).all()):
+    is_inside = rows < 0 or not len(indices) or (indices[0] >= 0 and indices[-1] < rows)
+    if not (is_inside and (indices[1:] > indices[:-1]).all()):
         raise InvalidArgumentError(
-            f"{name}: expected ids that ascend without repeats, as a take returns them, from 0 to {rows - 1}; "
-            f"got {indices[0]} to {indices[-1]}"
+            f"{name}: expected ids that ascend without repeats, as a take returns them"
+            f"{'' if rows < 0 else f', from 0 to {rows - 1}'}; got {indices[0]} to {indices[-1]}"
         )

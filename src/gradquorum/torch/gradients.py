@@ -23,6 +23,8 @@ from gradquorum.core.inputs.names import renamed
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.rounds.records import Merged
 from gradquorum.core.values.receipts import ApplyReceipt
+from gradquorum.torch.keyed_gradient import KeyedGradient
+from gradquorum.torch.keyed_weight import is_keyed
 from gradquorum.torch.layouts import for_member
 from gradquorum.torch.replicas import offered_gradients
 
@@ -150,7 +152,7 @@ def take_grad(
         A sparse COO tensor `[rows, *row]`, coalesced and marked as such, in the accumulator's dtype, owned by the
         caller; for a dense accumulator a dense tensor; for a group a dict of these, with None, like a `.grad`, for a
         member that all left out. If the accumulator's shape does not give the number of rows, the highest id is
-        the last row.
+        the last row. A keyed member gives a tensor with `ids` and `rows`, like the `.grad` of a `KeyedEmbedding`.
 
     Raises:
         InvalidArgumentError: an argument is invalid, or this machine has no such device. Nothing has changed. Or the
@@ -220,6 +222,8 @@ def _as_any_tensor(name: str, spec: SparseSpec | DenseSpec, member: Any, device:
     """Convert one member of a merged round to a tensor."""
     if isinstance(spec, DenseSpec):
         tensor = as_tensor(member)
+    elif spec.keyed:
+        tensor = KeyedGradient(member[0], as_tensor(member[1]))
     else:
         indices, values, _ = member
         rows = spec.shape[0] if spec.shape else None
@@ -245,6 +249,8 @@ def like_parameter(grad: Any, parameter: Any) -> Any:
 def without_rows(parameter: Any, dtype: Any) -> Any:
     """Return an empty sparse gradient for a parameter."""
     indices, values = torch.empty((1, 0), dtype=torch.int64), torch.empty((0, *parameter.shape[1:]), dtype=dtype)
+    if is_keyed(parameter):
+        return KeyedGradient(np.empty(0, np.int64), values.to(parameter.device))
     grad = torch.sparse_coo_tensor(indices, values, parameter.shape, is_coalesced=True, check_invariants=False)
     return grad.to(parameter.device)
 
@@ -254,6 +260,13 @@ def as_tensor(array: NDArray[Any]) -> Any:
     if is_bfloat16(array.dtype):
         return torch.from_numpy(array.view(np.int16)).view(torch.bfloat16)
     return torch.from_numpy(array)
+
+
+def as_sparse_grad(parameter: Any, indices: NDArray[np.int64], values: NDArray[Any]) -> Any:
+    """Return a merged gradient, on its own memory, as what can be a parameter's `.grad`."""
+    if is_keyed(parameter):
+        return KeyedGradient(indices, as_tensor(values))
+    return as_sparse_tensor(indices, values, tuple(parameter.shape))
 
 
 def as_sparse_tensor(indices: NDArray[np.int64], values: NDArray[Any], size: tuple[int, ...]) -> Any:

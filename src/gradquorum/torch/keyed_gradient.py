@@ -27,12 +27,12 @@ class KeyedGradient(torch.Tensor):  # type: ignore[misc]
     ids: NDArray[np.int64]
     rows: Any
 
-    is_sparse = True
+    is_sparse, layout = True, torch.sparse_coo  # so that code in Python asks for its `_values`
     __torch_function__ = torch._C._disabled_torch_function_impl  # noqa: SLF001
 
     def __new__(cls, ids: NDArray[np.int64], rows: Any) -> Self:
         """Take both without a copy."""
-        self: Self = cls._make_wrapper_subclass(cls, (0, rows.shape[1]), dtype=rows.dtype, device=rows.device)
+        self: Self = cls._make_wrapper_subclass(cls, (0, *rows.shape[1:]), dtype=rows.dtype, device=rows.device)
         self.ids, self.rows = ids, rows
         return self
 
@@ -45,6 +45,9 @@ class KeyedGradient(torch.Tensor):  # type: ignore[misc]
         return self.rows
 
     _values = values
+
+    def _nnz(self) -> int:
+        return len(self.ids)
 
     @classmethod
     def __torch_dispatch__(cls, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -79,7 +82,7 @@ class KeyedGradient(torch.Tensor):  # type: ignore[misc]
 def _sum(first: KeyedGradient, second: KeyedGradient, alpha: Any = 1) -> tuple[NDArray[np.int64], Any]:
     both = np.sort(np.concatenate([first.ids, second.ids]), kind="stable")  # which merges two runs in one pass
     ids = np.concatenate([both[:1], both[1:][both[1:] != both[:-1]]])
-    rows = second.rows.new_zeros((len(ids), second.rows.shape[1]))
+    rows = second.rows.new_zeros((len(ids), *second.rows.shape[1:]))
     for one, factor in (first, 1), (second, alpha):
         rows.index_add_(0, torch.from_numpy(ids.searchsorted(one.ids)).to(rows.device), one.rows.to(rows), alpha=factor)
     return ids, rows

@@ -30,10 +30,10 @@ class KeyedWeight(AbstractTableWeight):
     own: ModuleTable
     member = "keyed table"
 
-    def __new__(cls, own: ModuleTable, requires_grad: bool = True) -> KeyedWeight:
-        """Make the weight of a table."""
+    def __new__(cls, own: ModuleTable, requires_grad: bool = True, dtype: Any = None) -> KeyedWeight:
+        """Make the weight of a table. Its `dtype` may be one that no table has, as after `Module.half`."""
         _watch_pytorchs_optimizers()
-        self: KeyedWeight = super().__new__(cls, empty_like_table(own.table.layout.spec), requires_grad)
+        self: KeyedWeight = super().__new__(cls, empty_like_table(own.table.layout.spec).to(dtype), requires_grad)
         self.own = own
         return self
 
@@ -72,19 +72,17 @@ class KeyedWeight(AbstractTableWeight):
     def reduce_for_worker(self) -> tuple[object, ...]:
         """Return how a worker on this machine gets one that reads this table, and has no hooks."""
         attributes = {name: value for name, value in vars(self).items() if name not in self.OWN_ATTRIBUTES}
-        return _reading, (self.table, self.own.table.handle, self.dtype, self.requires_grad), (attributes, [], [])
+        return _reading, (self.table, self.own.table.handle, self.requires_grad, self.dtype), (attributes, [], [])
 
     def _arguments(self, memo: Any) -> tuple[Any, ...]:
-        return self.own if memo is None else copy.deepcopy(self.own, memo), self.requires_grad
+        return self.own if memo is None else copy.deepcopy(self.own, memo), self.requires_grad, self.dtype
 
     def __repr__(self) -> str:
         return f"<weight of a keyed table with rows of {self.table.shape[1]}>"
 
 
-def _reading(spec: TableSpec, handle: Any, dtype: Any, requires_grad: bool) -> KeyedWeight:
-    weight = KeyedWeight(ModuleTable.reading(spec, handle), requires_grad)
-    weight.data = weight.to(dtype)
-    return weight
+def _reading(spec: TableSpec, handle: Any, requires_grad: bool, dtype: Any) -> KeyedWeight:
+    return KeyedWeight(ModuleTable.reading(spec, handle), requires_grad, dtype)
 
 
 def check_optimizer(optimizer: Any, *_: Any) -> None:
@@ -106,4 +104,4 @@ def _watch_pytorchs_optimizers() -> None:
 
 def is_keyed(parameter: Any) -> bool:
     """Tell whether a parameter stands for a keyed table, wherever that is."""
-    return isinstance(parameter, AbstractTableWeight) and parameter.table.is_keyed
+    return issubclass(type(parameter), AbstractTableWeight) and bool(parameter.table.is_keyed)

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.frameworks import from_torch
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
+from gradquorum.torch.keyed_gradient import KeyedGradient, as_slices
 
 
 def for_member(what: str, grad: Any, spec: SparseSpec | DenseSpec | None) -> Any:
@@ -30,8 +31,8 @@ def as_dense(what: str, grad: Any) -> Any:
 
 def as_rows(what: str, grad: Any) -> Any:
     """Return a gradient as whole rows with their ids. A dense one touches the rows that are not all zero."""
-    if not grad.ndim or (grad.is_sparse and grad.sparse_dim() == 1):
-        return grad
+    if type(grad) is KeyedGradient or not grad.ndim or (grad.is_sparse and grad.sparse_dim() == 1):
+        return as_slices(grad)
     if grad.is_sparse and grad.sparse_dim():  # single numbers, as from `torch.gather(sparse_grad=True)`
         (ids, *columns), values = _entries(what, grad)
         ids, places = torch.unique(ids, return_inverse=True)

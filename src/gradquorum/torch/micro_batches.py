@@ -18,10 +18,11 @@ from gradquorum.core.values.gradients import GroupGradient, SparseGradient
 from gradquorum.targets.local import LocalTarget
 from gradquorum.torch.arguments import check_forms, check_max_norm, check_parameters, form_of
 from gradquorum.torch.clipping import is_finite, scale_down
-from gradquorum.torch.gradients import as_sparse_tensor, as_tensor, like_parameter
+from gradquorum.torch.gradients import as_sparse_grad, as_tensor, like_parameter
 from gradquorum.torch.handed_out import HandedOut
 from gradquorum.torch.layouts import as_dense, as_rows, touched_rows
 from gradquorum.torch.loss_scale import LossScale
+from gradquorum.torch.modules import sparse_spec
 
 GROWTH = 2.0
 """Compact when the held rows are this many times the distinct ones: memory matters more than time here."""
@@ -113,7 +114,7 @@ class MicroBatchAccumulator:
         for i, (size, dtype) in enumerate(self._forms):
             members[_dense(i)] = DenseSpec(dtype, None, reduction_type)
             if size:
-                members[_sparse(i)] = SparseSpec(dtype, size, reduction_type)
+                members[_sparse(i)] = sparse_spec(self._parameters[i], dtype, reduction_type)
         self._group = AccumulatorGroup(members, name="micro_batches", target="local", on_nonfinite=on_nonfinite)
         target = target_of(self._group)
         assert isinstance(target, LocalTarget)
@@ -292,7 +293,7 @@ class MicroBatchAccumulator:
             sparse = None
         if _dense(i) in taken.untouched:
             if sparse is not None:
-                return as_sparse_tensor(sparse.indices, sparse.values, size)
+                return as_sparse_grad(self._parameters[i], sparse.indices, sparse.values)
             # It may have had only gradients of weight 0.
             return torch.zeros(size, dtype=dtype, device="cpu") if _dense(i) in self._members else None
         if sparse is None:

@@ -13,7 +13,7 @@ from gradquorum.core.engine import get_engine
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.system.memfd import MemoryHandle
 from gradquorum.tables.initializers import DISTRIBUTIONS
-from gradquorum.tables.keyed import KeyedTable
+from gradquorum.tables.keyed import KeyedRows, KeyedTable
 from gradquorum.tables.optimizers import RowOptimizer
 from gradquorum.tables.settings import Keying, TableSpec
 from gradquorum.tables.table import Part, TableLayout
@@ -48,6 +48,11 @@ class ModuleTable:
     def reading(cls, spec: TableSpec, handle: MemoryHandle) -> ModuleTable:
         """Make one that reads the table of another process."""
         return cls(KeyedTable(TableLayout(spec), get_engine(), handle))
+
+    def fill(self, found: KeyedRows) -> None:
+        """Replace the table by the rows of another."""
+        part = {"ids": found.ids, "rows": found.rows, "last": found.last}
+        self.replace(self.of(self.table.layout.spec, self.table.keying, found.clock, [part]))
 
     def copy(self, dtype: Any = None) -> ModuleTable:
         """Return a copy without the optimizer's state."""

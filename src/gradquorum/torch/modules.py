@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import torch
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.specs import DenseSpec, Reduction, SparseSpec
 from gradquorum.torch.arguments import check_parameters, form_of
+from gradquorum.torch.keyed_weight import is_keyed
 
 
 def module_specs(module: torch.nn.Module, reduction_type: Reduction = "MEAN") -> dict[str, SparseSpec | DenseSpec]:
     """Return the members of a group for the gradients of a module, by the names of its parameters.
 
-    Tables of `Embedding` and `EmbeddingBag` with ``sparse=True`` get a `SparseSpec`, unless another kind of layer
-    shares them; other parameters get a `DenseSpec`. Those that are frozen are left out. `apply_grad` accepts
+    Keyed tables get a `SparseSpec`. So do those of `Embedding` and `EmbeddingBag` with ``sparse=True``, unless another
+    kind of layer shares them. Other parameters get a `DenseSpec`, and frozen ones are left out. `apply_grad` accepts
     dense and sparse gradients for either kind; the kind decides the layout of the merged gradient.
 
     Args:
@@ -42,15 +45,25 @@ def module_specs(module: torch.nn.Module, reduction_type: Reduction = "MEAN") ->
     specs: dict[str, SparseSpec | DenseSpec] = {}
     for name, parameter in trained.items():
         shape, dtype = form_of(parameter)
-        specs[name] = (SparseSpec if id(parameter) in sparse else DenseSpec)(dtype, shape, reduction_type)
+        is_sparse = id(parameter) in sparse
+        specs[name] = (
+            sparse_spec(parameter, dtype, reduction_type) if is_sparse else DenseSpec(dtype, shape, reduction_type)
+        )
     return specs
 
 
+def sparse_spec(parameter: Any, dtype: Any, reduction_type: Reduction) -> SparseSpec:
+    """Return the member for the sparse gradients of a parameter."""
+    shape, keyed = tuple(parameter.shape), is_keyed(parameter)
+    return SparseSpec(dtype, (None, *shape[1:]) if keyed else shape, reduction_type, keyed=keyed)
+
+
 def sparse_tables(module: torch.nn.Module) -> set[int]:
-    """Return the `id` of each parameter that only embeddings with ``sparse=True`` have."""
+    """Return the `id` of each keyed table, and of each parameter that only embeddings with ``sparse=True`` have."""
     sparse: set[int] = set()
     dense: set[int] = set()
     for part in module.modules():
         has_sparse = isinstance(part, torch.nn.Embedding | torch.nn.EmbeddingBag) and part.sparse
         (sparse if has_sparse else dense).update(map(id, part.parameters(recurse=False)))
-    return sparse - dense  # one that is shared with another kind of layer gets dense gradients from that
+    keyed = {id(parameter) for parameter in module.parameters() if is_keyed(parameter)}
+    return keyed | (sparse - dense)  # one that is shared with another kind of layer gets dense gradients from that

@@ -13,12 +13,14 @@ from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.api.parameters import Parameters, mark_initial
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.names import renamed
-from gradquorum.core.inputs.specs import DenseSpec, Reduction, SparseSpec
+from gradquorum.core.inputs.specs import DenseSpec, Reduction
 from gradquorum.tables.checkpoint import has_checkpoint
 from gradquorum.tables.initializers import Initializer, Normal
 from gradquorum.tables.optimizers import RowOptimizer
-from gradquorum.tables.settings import check_folder
+from gradquorum.tables.settings import Keying, check_folder
 from gradquorum.torch.arguments import check_parameters
+from gradquorum.torch.keyed_weight import KeyedWeight
+from gradquorum.torch.modules import sparse_spec
 from gradquorum.torch.table_weight import DTYPES, TableWeight, check_params
 
 EMBEDDINGS = (torch.nn.Embedding, torch.nn.EmbeddingBag)
@@ -41,7 +43,8 @@ def make_parameters(
 
     The members have the names of the model's parameters. The table of an `Embedding` or `EmbeddingBag` is a sparse
     member, frozen or not and whatever its ``sparse=``, unless another kind of layer shares it. Other parameters are
-    dense members, unless they are frozen; one without dims has the shape `[1]`. Buffers are no members.
+    dense members, unless they are frozen; one without dims has the shape `[1]`. Buffers are no members. A keyed
+    table is a keyed member with its module's settings. Its rows are assigned, so their ages begin anew.
 
     Args:
         model: it is not changed. Tables on the ``meta`` device are drawn where they will live.
@@ -72,10 +75,12 @@ def make_parameters(
     members = {name: one for name, one in named.items() if one.requires_grad or id(one) in tables}
     check_parameters(members.values())
     specs = {
-        name: (SparseSpec if id(one) in tables else DenseSpec)(one.dtype, _shape_of(one), reduction_type)
+        name: sparse_spec(one, one.dtype, reduction_type)
+        if id(one) in tables
+        else DenseSpec(one.dtype, _shape_of(one), reduction_type)
         for name, one in members.items()
     }
-    inits = _choose_inits(members, tables, init)
+    inits = _choose_inits(members, tables, init, seed)
     is_resumed = checkpoint is not None and has_checkpoint(check_folder("checkpoint", checkpoint))
     if num_workers is not None:
         options = {"expected_workers": num_workers, "max_per_worker": 1, **options}
@@ -83,10 +88,13 @@ def make_parameters(
     try:
         saving: dict[str, Any] = {"checkpoint": checkpoint, "checkpoint_every": checkpoint_every}
         params = Parameters(group, optimizer, init=inits, seed=seed, max_norm=max_norm, **saving)
-        for name, one in members.items():
+        for name, one in () if is_resumed else members.items():
             padding_idx = tables[id(one)].padding_idx if id(one) in tables else None
-            if padding_idx is not None and isinstance(inits[name], Initializer) and not is_resumed:
+            if padding_idx is not None and isinstance(inits[name], Initializer):
                 params.assign(name, [padding_idx], np.zeros((1, one.shape[1]), specs[name].dtype))
+                mark_initial(params)
+            elif isinstance(one, KeyedWeight) and inits[name] is one.own.table.keying and one.num_rows():
+                params.assign(name, *one.export_rows(None)[:2])
                 mark_initial(params)
     except BaseException:
         group.close()
@@ -94,7 +102,7 @@ def make_parameters(
     return group, params
 
 
-def _choose_inits(members: dict[str, Any], tables: dict[int, Any], init: Any) -> dict[str, Any]:
+def _choose_inits(members: dict[str, Any], tables: dict[int, Any], init: Any, seed: int) -> dict[str, Any]:
     """Return the first values of each member: those given by name, else the model's, else a distribution."""
     if not (init is None or isinstance(init, Mapping | Initializer)):
         raise InvalidArgumentError(
@@ -107,9 +115,12 @@ def _choose_inits(members: dict[str, Any], tables: dict[int, Any], init: Any) ->
         )
     inits = dict(init) if isinstance(init, Mapping) else {}
     for name, one in members.items():
-        if name in inits:
+        if isinstance(one, KeyedWeight):
+            own = one.own.table.keying
+            inits[name] = Keying.of(inits[name], seed, name, own.admit_after, own.evict_after) if name in inits else own
+        elif name in inits:
             continue
-        if not one.is_meta:
+        elif not one.is_meta:
             inits[name] = one.detach().reshape(_shape_of(one))
         elif id(one) in tables:
             inits[name] = init if isinstance(init, Initializer) else Normal(0, 1)
@@ -137,6 +148,9 @@ def load_parameters(model: torch.nn.Module, params: Parameters) -> None:
     named = _ordinary_parameters(model)
     for name, member in match_members(named, params).items():
         parameter = named[name]
+        if isinstance(parameter, KeyedWeight):
+            parameter.own.fill(params.export_rows(member))
+            continue
         values = torch.from_numpy(params.export(member)).reshape(parameter.shape)
         if parameter.is_meta:
             _replace(model, parameter, torch.nn.Parameter(values, parameter.requires_grad))
@@ -167,7 +181,7 @@ def find_tables(model: Any) -> dict[int, Any]:
                 "worker can neither change the table nor count the ids of the others. Scale the module's output instead"
             )
         for name, parameter in module.named_parameters(recurse=False):
-            if isinstance(module, EMBEDDINGS) and name == "weight":
+            if isinstance(parameter, KeyedWeight) or (isinstance(module, EMBEDDINGS) and name == "weight"):
                 tables.setdefault(id(parameter), module)
             else:
                 others.add(id(parameter))
@@ -213,4 +227,4 @@ def _ordinary_parameters(model: Any) -> dict[str, Any]:
 
 
 def _shape_of(parameter: Any) -> tuple[int, ...]:
-    return tuple(parameter.shape) or (1,)
+    return parameter.table.shape if isinstance(parameter, KeyedWeight) else tuple(parameter.shape) or (1,)

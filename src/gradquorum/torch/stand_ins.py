@@ -130,4 +130,4 @@ class _CopyTensors(torch.overrides.TorchFunctionMode):  # type: ignore[misc]
 
 def _memory_of(tensor: Any) -> int:
     """Return the address of a tensor's storage, or 0."""
-    return int(tensor.untyped_storage().data_ptr()) if tensor.layout is torch.strided else 0
+    return int(tensor.untyped_storage().data_ptr()) if tensor.layout is torch.strided and tensor.numel() else 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, TypeVar
 
 import numpy as np
@@ -16,7 +16,8 @@ from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.system.memory import available_bytes
 from gradquorum.tables import checkpoint
 from gradquorum.tables.folder import History
-from gradquorum.tables.table import Part, Table
+from gradquorum.tables.settings import Keying
+from gradquorum.tables.table import Part
 from gradquorum.tables.table_set import TableSet
 from gradquorum.targets.ray.protocol.messages import Stamp
 from gradquorum.targets.ray.protocol.parameters import Layout, Order, TableStatus, Version
@@ -45,6 +46,8 @@ class ShardTables:
         self._changed = asyncio.Event()
         """Set and replaced whenever a wait may be over."""
         self._working = asyncio.Lock()
+        self._parts: Iterator[Part] = iter(())
+        """What is left of the table that a maker is reading."""
 
     def _set(self, **fields: Any) -> None:
         """Change the status, and wake all that wait."""
@@ -197,13 +200,28 @@ class ShardTables:
     async def assign(self, name: str, ids: NDArray[np.int64], rows: NDArray[Any]) -> None:
         self._allocated()[name].assign(ids, rows)
 
-    async def read_part(self, name: str, first: int, num_rows: int) -> tuple[Part, int]:
-        """Return so many of a table's ids with their columns, from a slot on, and its number of updates."""
+    async def begin_reading(self, name: str, num_rows: int) -> int:
+        """Have `read_part` return a table, at most so many ids at a time. Return its number of updates."""
         self._whole()
         table = self._allocated()[name]
-        assert isinstance(table, Table)
-        part = table.part(slice(min(first, len(table)), min(first + num_rows, len(table))))
-        return {column: array.copy() for column, array in part.items()}, table.num_updates
+        self._parts = table.parts(num_rows)
+        return table.num_updates
+
+    async def read_part(self) -> Part | None:
+        """Return the next ids with their columns, or None at the end."""
+        self._whole()
+        part = next(self._parts, None)
+        return part and {column: array.copy() for column, array in part.items()}
+
+    async def read_keying(self, name: str) -> tuple[Keying, int]:
+        """Return the settings and the clock of a keyed table."""
+        self._whole()
+        table = self._allocated().keyed(name)
+        return table.keying, table.clock
+
+    async def clear(self, name: str, keying: Keying, clock: int) -> None:
+        """Empty a keyed table, and give it other settings and another clock."""
+        self._allocated().keyed(name).clear(keying, clock)
 
     async def write_part(self, name: str, part: Part) -> None:
         """Replace rows with their optimizer's state."""

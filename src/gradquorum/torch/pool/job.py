@@ -127,7 +127,7 @@ class Job(AbstractJob):
     def _identities(self) -> dict[str, tuple[Any, ...]]:
         """Return what differs once a parameter is replaced, given other data, or written to as autograd sees."""
         return {
-            f"{path}.{name}".lstrip("."): (id(one), one._version, one.layout is torch.strided and one.data_ptr())  # noqa: SLF001
+            f"{path}.{name}".lstrip("."): (id(one), one._version, _address(one))  # noqa: SLF001
             for path, module in self._model.modules.items()
             for name, one in vars(module)["_parameters"].items()
             if one is not None
@@ -161,6 +161,10 @@ class Job(AbstractJob):
                 if isinstance(leaf, torch.nn.Parameter) and id(leaf) not in self._known.places:
                     raise foreign_tensor(f"loss_of: {name_in(self._loss_of, leaf)}", leaf)
                 nodes += [following for following, _ in node.next_functions]
+
+
+def _address(parameter: Any) -> int:
+    return int(parameter.data_ptr()) if parameter.layout is torch.strided and parameter.numel() else 0
 
 
 def _without_graph(change: Change) -> Change:

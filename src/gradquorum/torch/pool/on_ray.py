@@ -18,6 +18,8 @@ from gradquorum.pool.worker import Parcel, Task
 from gradquorum.targets.ray.client.session import see_stamp
 from gradquorum.targets.ray.client.target import RayTarget
 from gradquorum.targets.ray.options import Target
+from gradquorum.torch.keyed_gradient import as_slices
+from gradquorum.torch.keyed_weight import is_keyed
 from gradquorum.torch.pool.placement import AbstractLink, AbstractPlacement, write_error
 from gradquorum.torch.pool.sharded_tables import ShardedTables, choose_tables
 from gradquorum.torch.pool.sharded_weight import reporting_deaths
@@ -55,6 +57,11 @@ class RayPlacement(AbstractPlacement):
         self._names = {name: self._members[id(one)] for name, one in parameters.items() if id(one) in self._members}
         self._others = {name: one for name, one in parameters.items() if name not in self._names}
         for name, one in self._others.items():
+            if is_keyed(one):
+                raise InvalidArgumentError(
+                    f"model: {name}: expected only the keyed tables that the pool began with, got a new one; close the "
+                    "pool, and make another"
+                )
             if not one.is_cpu or one.layout is not torch.strided:
                 raise InvalidArgumentError(
                     f"model: {name}: expected a dense parameter on the CPU, got a {one.layout} one on {one.device}; "
@@ -166,5 +173,5 @@ class _Link(AbstractLink):
         reached = [name for name in self._members if name in gradients]
         if self._group is not None:
             with reporting_deaths():
-                offer(self._group, {self._members[name]: gradients.pop(name) for name in reached}, task)
+                offer(self._group, {self._members[name]: as_slices(gradients.pop(name)) for name in reached}, task)
         return reached

@@ -15,7 +15,9 @@ from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.pool.group_pool import drop_round, offer
 from gradquorum.pool.worker import Task
 from gradquorum.torch.gradients import take_grad
-from gradquorum.torch.modules import sparse_tables
+from gradquorum.torch.keyed_gradient import KeyedGradient, as_slices
+from gradquorum.torch.keyed_weight import KeyedWeight
+from gradquorum.torch.modules import sparse_spec, sparse_tables
 from gradquorum.torch.pool.memory import Address, Region, geometry_of, noting_writes, shared_tensor, view_of
 from gradquorum.torch.pool.placement import AbstractLink, AbstractPlacement, write_error
 
@@ -24,7 +26,10 @@ _MEMBER_BYTES = 1 << 17
 
 
 class SharedPlacement(AbstractPlacement):
-    """Moves each storage of the model's parameters into shared memory, one at a time, and back in the end."""
+    """Moves each storage of the model's parameters into shared memory, one at a time, and back in the end.
+
+    Keyed tables are there already.
+    """
 
     def __init__(self, model: Any, num_slots: int) -> None:
         self._model, self._num_slots, self._parameters = model, num_slots, dict[str, Any]()
@@ -48,7 +53,10 @@ class SharedPlacement(AbstractPlacement):
         self._homes = {name: self._regions[_address(one)] for name, one in parameters.items() if one.numel()}
         if len(self._regions) > len(kept := set(self._homes.values())):
             self._regions = {address: region for address, region in self._regions.items() if region in kept}
-        return tuple((self._homes.get(name), geometry_of(one)) for name, one in parameters.items())
+        return tuple(
+            (one.own.table.handle, one.dtype) if type(one) is KeyedWeight else (self._homes.get(name), geometry_of(one))
+            for name, one in parameters.items()
+        )
 
     def _move_in(self) -> None:
         """Move the storages that are new, as after ``weight.data = ...``: each to its old region, if that is free."""
@@ -69,7 +77,8 @@ class SharedPlacement(AbstractPlacement):
         """Return the parameters by storage, with the buffers and attributes that are views of them."""
         sharers: dict[int, list[Any]] = {}
         for parameter in self._parameters.values():
-            sharers.setdefault(_address(parameter), []).append(parameter)
+            if parameter.numel():
+                sharers.setdefault(_address(parameter), []).append(parameter)
         for module in self._model.modules():
             for one in (*vars(module).values(), *module.buffers(recurse=False)):
                 if _is_view(one) and _address(one) in sharers:
@@ -80,7 +89,7 @@ class SharedPlacement(AbstractPlacement):
         tables, members = sparse_tables(self._model), dict[str, SparseSpec | DenseSpec]()
         for name, one in self._parameters.items():  # also frozen ones: the way of a gradient decides its last bits
             if one.dtype in (torch.float32, torch.float64) and id(one) in tables:
-                members[name] = SparseSpec(one.dtype, tuple(one.shape), "SUM")
+                members[name] = sparse_spec(one, one.dtype, "SUM")
             elif one.dtype in (torch.float32, torch.float64) and one.nbytes >= _MEMBER_BYTES:
                 members[name] = DenseSpec(
                     one.dtype, None, "SUM"
@@ -97,6 +106,8 @@ class SharedPlacement(AbstractPlacement):
         return _Link(self._group, {region.address: name for name, region in self._homes.items()})
 
     def reduce(self, thing: Any) -> Any:
+        if type(thing) is KeyedWeight and any(thing is one for one in self._parameters.values()):
+            return thing.reduce_for_worker()
         region = self._regions.get(_address(thing)) if _is_view(thing) else None
         return NotImplemented if region is None else (shared_tensor, (region.address, *geometry_of(thing)))
 
@@ -157,10 +168,10 @@ class _Link(AbstractLink):
     def offer(self, gradients: dict[str, Any], task: Task) -> None:
         if self._group is not None:
             fitting = [name for name, is_sparse in self._is_sparse.items() if _fits(gradients.get(name), is_sparse)]
-            offer(self._group, {name: gradients.pop(name) for name in fitting}, task)
+            offer(self._group, {name: as_slices(gradients.pop(name)) for name in fitting}, task)
 
 
 def _fits(gradient: Any, is_sparse: bool) -> bool:
-    if gradient is None:
-        return False
+    if gradient is None or type(gradient) is KeyedGradient:
+        return gradient is not None
     return bool(gradient.is_sparse and gradient.sparse_dim() == 1 if is_sparse else gradient.layout is torch.strided)

@@ -14,10 +14,13 @@ from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.api.internal import tables_of
 from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import ClosedError, InvalidArgumentError, InvalidDTypeError, UnavailableError
-from gradquorum.core.inputs.specs import SparseSpec
 from gradquorum.tables.initializers import Normal
 from gradquorum.tables.optimizers import SGD, RowOptimizer
+from gradquorum.tables.settings import Keying
 from gradquorum.tables.table import Part, TableLayout
+from gradquorum.torch.keyed_weight import KeyedWeight, check_optimizer, is_keyed
+from gradquorum.torch.module_table import ModuleTable
+from gradquorum.torch.modules import sparse_spec
 from gradquorum.torch.parameters import EMBEDDINGS
 from gradquorum.torch.pool.sharded_weight import ShardedWeight, hooks_refused, options_refused, reporting_deaths
 from gradquorum.torch.pool.table_optimizers import STAYS, columns_of, group_of, num_updates_of, row_optimizer, state_of
@@ -39,6 +42,8 @@ class MovedTable(NamedTuple):
     """Says which state the shards keep."""
     meta_state: dict[str, Any] | None
     """The optimizer's state, if the table was on ``meta``."""
+    keying: Keying | None
+    """The settings of a keyed table."""
 
     @property
     def state(self) -> dict[str, Any]:
@@ -58,6 +63,8 @@ def choose_tables(model: Any, optimizers: Sequence[Any]) -> dict[str, MovedTable
         for name, weight in module.named_parameters(recurse=False, remove_duplicate=False):
             if isinstance(module, EMBEDDINGS) and name == "weight" and (module.sparse or weight.is_meta):
                 embeddings.setdefault(id(weight), []).append(module)
+            elif is_keyed(weight) and isinstance(weight, (KeyedWeight, ShardedWeight)):
+                embeddings[id(weight)] = []  # its modules have no option that matters here
             else:
                 staying.add(id(weight))
     return {
@@ -83,7 +90,10 @@ def _check_table(name: str, weight: Any, modules: list[Any], optimizers: Sequenc
         )
     optimizer, rule = (owners[0][0], row_optimizer(name, *owners[0])) if owners else (None, SGD())
     padding_ids = [module.padding_idx for module in modules if module.padding_idx is not None]
-    table = MovedTable(weight, type(weight), padding_ids, optimizer, rule, None)
+    keying = weight.own.table.keying if isinstance(weight, KeyedWeight) else None
+    if keying is not None:
+        check_optimizer(optimizer)
+    table = MovedTable(weight, type(weight), padding_ids, optimizer, rule, None, keying)
     return table._replace(meta_state=table.state) if weight.is_meta else table
 
 
@@ -106,13 +116,14 @@ class ShardedTables:
         """Move the tables. If that fails, the model and its optimizers are as they were."""
         self._tables, self.weights = tables, {name: table.weight for name, table in tables.items()}
         self._is_gathered = self._is_closed = False
-        specs = {name: SparseSpec(one.dtype, tuple(one.shape), "SUM") for name, one in self.weights.items()}
+        specs = {name: sparse_spec(one, one.dtype, "SUM") for name, one in self.weights.items()}
         drawn = {name: Normal(0, 1) for name, one in self.weights.items() if one.is_meta}
+        keyings = {name: table.keying for name, table in tables.items() if table.keying}
         with contextlib.ExitStack() as stack:
             self.group = AccumulatorGroup(specs, target=target, order="worker", max_per_worker=1)
             stack.callback(self.group.close, for_all=True)
             rules = {name: table.rule for name, table in tables.items()}
-            self.params = stack.enter_context(Parameters(self.group, rules, init=drawn, seed=seed))
+            self.params = stack.enter_context(Parameters(self.group, rules, init={**drawn, **keyings}, seed=seed))
             self.round = TableRound(self.group, self.params, self.weights)
             for name in drawn:
                 if ids := tables[name].padding_ids:
@@ -158,7 +169,8 @@ class ShardedTables:
         """Make the model and its optimizers ordinary for good, and end the shards.
 
         Raises:
-            UnavailableError: the tables are lost. They are full of NaN then, ready for a `load_state_dict`.
+            UnavailableError: the tables are lost. They are full of NaN then, or empty if keyed, ready for a
+                `load_state_dict`.
         """
         if self._is_closed:
             return
@@ -168,7 +180,9 @@ class ShardedTables:
                 self._gather(coming)
         except UnavailableError:
             for name in coming:
-                self._adopt(name, self._new_columns(name, math.nan), 1)
+                self._adopt(
+                    name, self._new_columns(name, math.nan), 1, self._new_keyed(name, self._tables[name].keying)
+                )
             self._finish()
             raise
         self._finish()  # not after another error, such as a lack of memory: the shards have the only copy
@@ -207,20 +221,24 @@ class ShardedTables:
     @torch.inference_mode(False)  # type: ignore[untyped-decorator]
     def _scatter(self, names: list[str]) -> None:
         """Move tables to the shards. The chief lets go of none until all are there."""
-        specs, columns = tables_of(self.params), {}
+        specs, contents = tables_of(self.params), dict[str, Any]()
         for name in names:
             table, spec = self._tables[name], specs[name]
             _check_no_hooks(name, table.weight)
-            if (table.weight.shape, table.weight.dtype) != (spec.shape, DTYPES[spec.dtype]):
+            shape = table.weight.table.shape if table.keying else table.weight.shape
+            if (shape, table.weight.dtype) != (spec.shape, DTYPES[spec.dtype]):
                 raise InvalidArgumentError(
                     f"{name}: expected {spec.dtype} of shape {list(spec.shape)} as on the shards, got "
-                    f"{table.weight.dtype} of shape {list(table.weight.shape)}; close the pool, and make a new one"
+                    f"{table.weight.dtype} of shape {list(shape)}; close the pool, and make a new one"
                 )
-            if not table.weight.is_meta:
-                columns[name] = columns_of(name, table.weight, table.state, table.rule)
+            if table.keying:
+                table.weight.own.borrow(table.state, table.rule)
+                contents[name] = table.weight.own.table
+            elif not table.weight.is_meta:
+                contents[name] = columns_of(name, table.weight, table.state, table.rule)
         with reporting_deaths():
-            for name, each in columns.items():
-                self.round.store.write_table(name, each, num_updates_of(self._tables[name].state))
+            for name, content in contents.items():
+                self.round.store.write_table(name, content, num_updates_of(self._tables[name].state))
         for name in names:
             weight = ShardedWeight(self.params, name)
             weight.table_round = self.round
@@ -231,10 +249,10 @@ class ShardedTables:
         if names:
             self.round.fetch_gradients()
         found = {name: self._read(name) for name in names}
-        for name, (columns, num_updates) in found.items():
-            self._adopt(name, columns, num_updates)
+        for name, content in found.items():
+            self._adopt(name, *content)
 
-    def _read(self, name: str) -> tuple[Part, int]:
+    def _read(self, name: str) -> tuple[Part, int, ModuleTable | None]:
         columns = self._new_columns(name, 0.0)
 
         def receive(part: Part) -> None:
@@ -242,21 +260,33 @@ class ShardedTables:
                 array[part["ids"]] = part[column]
 
         with reporting_deaths():
-            return columns, self.round.store.read_table(name, receive)
+            store = self.round.store
+            own = self._new_keyed(name, *store.read_keying(name)) if self._tables[name].keying else None
+            return columns, store.read_table(name, own.table.restore if own else receive), own
+
+    def _new_keyed(self, name: str, keying: Keying | None, clock: int = 0) -> ModuleTable | None:
+        if keying is None:
+            return None
+        own = ModuleTable.of(tables_of(self.params)[name], keying, clock)
+        own.table.reset_state(self._tables[name].rule)
+        return own
 
     def _new_columns(self, name: str, value: float) -> Part:
         spec = tables_of(self.params)[name]
         widths = TableLayout(spec, self._tables[name].rule).widths
         options = {"dtype": DTYPES[spec.dtype], "device": "cpu"}
-        return {
-            column: torch.full((spec.shape[0], width), value, **options).numpy() for column, width in widths.items()
-        }
+        num_rows = max(spec.shape[0], 0)  # the columns of a keyed table stay in it
+        return {column: torch.full((num_rows, width), value, **options).numpy() for column, width in widths.items()}
 
     @torch.inference_mode(False)  # type: ignore[untyped-decorator]
-    def _adopt(self, name: str, columns: Part, num_updates: int) -> None:
+    def _adopt(self, name: str, columns: Part, num_updates: int, own: ModuleTable | None) -> None:
         table = self._tables[name]
-        weight = torch.nn.Parameter(torch.from_numpy(columns["rows"]))
-        _put(table, weight, table.kind, state_of(columns, num_updates, table.rule))
+        state = state_of(columns, num_updates, table.rule)
+        if own is not None:
+            own.owe(state)
+        _put(
+            table, KeyedWeight(own) if own else torch.nn.Parameter(torch.from_numpy(columns["rows"])), table.kind, state
+        )
 
 
 def _put(table: MovedTable, content: Any, kind: type, state: dict[str, Any] | None) -> None:

@@ -18,7 +18,7 @@ _LACKING = ("momentum", "lr_decay", "maximize", "differentiable")
 """Options that the shards do not have."""
 _COUPLED = (SGD, Adagrad)
 """In PyTorch their weight decay is a part of the gradient, and so moves all rows."""
-STAYS = "with sparse=False the embedding stays in the chief"
+STAYS = "with sparse=False an nn.Embedding stays in the chief"
 
 
 def check_optimizers(optimizer: Any) -> list[Any]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import functools
-import itertools
 import logging
 import os
 import secrets
@@ -34,7 +33,8 @@ from gradquorum.core.system.signals import HeldSignals
 from gradquorum.tables import checkpoint
 from gradquorum.tables import folder as folders
 from gradquorum.tables.initializers import Initializer
-from gradquorum.tables.settings import Init, Settings
+from gradquorum.tables.keyed import KeyedTable
+from gradquorum.tables.settings import Init, Keying, Settings
 from gradquorum.tables.table import Part
 from gradquorum.tables.table_set import TableSet, Wanted
 from gradquorum.tables.view import Rows
@@ -337,41 +337,45 @@ class ShardStore(AbstractStore):
             route = self._placement.route(name, some)
             self._maker.ask_some(ShardTables.assign, {shard: (name, some[at], rows[piece][at]) for shard, at in route})
 
+    def _part_size(self, name: str) -> int:
+        return self._placement.piece_size(name, 1 + len(self._settings.optimizers[name].state_names))
+
+    def read_keying(self, name: str) -> tuple[Keying, int]:
+        """Return the settings and the clock of a keyed member."""
+        [(keying, clock)] = self.between_updates(lambda: self._maker.ask_some(ShardTables.read_keying, {0: (name,)}))
+        return keying, clock
+
     def read_table(self, name: str, receive: Callable[[Part], None]) -> int:
         """Pass a sparse member's rows and optimizer state to `receive`, in parts. Return its number of updates."""
-        size = self._placement.piece_size(name, 1 + len(self._settings.optimizers[name].state_names))
 
         def read() -> int:
-            num_updates = 0
-            with self._paused():
-                for shard in range(len(self._client.shards)):
-                    for first in itertools.count(0, size):
-                        [(part, num_updates)] = self._maker.ask_some(
-                            ShardTables.read_part, {shard: (name, first, size)}
-                        )
-                        receive(part)
-                        if len(part["ids"]) < size:
-                            break
-            return num_updates
+            counts: list[int] = self._maker.ask(ShardTables.begin_reading, name, self._part_size(name))
+            for shard in range(len(counts)):
+                while part := self._maker.ask_some(ShardTables.read_part, {shard: ()})[0]:
+                    receive(part)
+            return counts[0]
 
-        return self._recovering(read)
+        return self.between_updates(read)
 
-    def write_table(self, name: str, columns: Mapping[str, NDArray[Any]], num_updates: int) -> None:
-        """Replace a sparse member's rows and optimizer state, given as whole columns, and its number of updates."""
+    def write_table(self, name: str, content: Mapping[str, NDArray[Any]] | KeyedTable, num_updates: int) -> None:
+        """Replace a sparse member, given as whole columns or as a keyed table, and its number of updates."""
 
         def write() -> None:
-            with self._paused():
-                for piece in self._placement.pieces(name, len(columns["rows"]), len(columns)):
-                    ids = np.arange(piece.start, piece.stop)
-                    part = {"ids": ids, **{column: array[piece] for column, array in columns.items()}}
-                    each = {
-                        shard: (name, {column: array[at] for column, array in part.items()})
-                        for shard, at in self._placement.route(name, ids)
-                    }
-                    self._maker.ask_some(ShardTables.write_part, each)
-                self._maker.ask(ShardTables.set_num_updates, name, num_updates)
+            if isinstance(content, KeyedTable):
+                self._maker.ask(ShardTables.clear, name, content.keying, content.clock)
+                parts = content.parts(self._part_size(name))
+            else:
+                parts = (
+                    {"ids": np.arange(at.start, at.stop), **{column: array[at] for column, array in content.items()}}
+                    for at in self._placement.pieces(name, len(content["rows"]), len(content))
+                )
+            for part in parts:
+                route = self._placement.route(name, part["ids"])
+                each = {shard: (name, {column: array[at] for column, array in part.items()}) for shard, at in route}
+                self._maker.ask_some(ShardTables.write_part, each)
+            self._maker.ask(ShardTables.set_num_updates, name, num_updates)
 
-        self._recovering(write)
+        self.between_updates(write)
 
     # Checkpoints
 
