@@ -97,6 +97,13 @@ def test_only_steps_add_ids_and_eval_reads_absent_ones_as_zeros():
     assert torch.equal(table(IDS.view(torch.uint64)), drawn)
 
 
+@pytest.mark.parametrize("padding_idx", [-1, 2**64 - 1])
+def test_padding_is_an_id_that_reads_as_zeros_and_gets_no_gradient(padding_idx):
+    table = gqt.KeyedEmbedding(1, padding_idx=padding_idx)
+    (rows := table([5, -1])).sum().backward()
+    assert rows.bool().tolist() == [[True], [False]] and table.weight.grad.ids.tolist() == [5]
+
+
 def test_assign_freezing_and_increments():
     model = Model()
     model.tags.assign([2**64 - 1], torch.ones(1, 3))

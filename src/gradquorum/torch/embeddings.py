@@ -13,6 +13,7 @@ from torch.nn.functional import embedding_bag
 from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arrays import as_index_vector, as_integer
+from gradquorum.tables.settings import check_ids
 from gradquorum.torch.member_weight import not_compiled
 from gradquorum.torch.table_weight import AbstractTableWeight, SortedIds, TableWeight
 
@@ -30,7 +31,7 @@ class AbstractEmbedding(torch.nn.Module):  # type: ignore[misc]
         self.weight, (num_rows, self.embedding_dim) = weight, weight.table.shape
         self.num_embeddings = None if weight.table.is_keyed else num_rows
         if padding_idx is not None and weight.table.is_keyed:
-            padding_idx = int(weight.check_ids([as_integer("padding_idx", padding_idx)])[0])
+            padding_idx = as_integer("padding_idx", check_ids("padding_idx", weight.table, [padding_idx])[0])
         elif padding_idx is not None:
             padding_idx = as_integer("padding_idx", padding_idx)
             if not -num_rows <= padding_idx < num_rows:

@@ -182,7 +182,5 @@ def _new_weight(dim: Any, init: Any, seed: Any, admit_after: Any, evict_after: A
     if numpys is None:
         raise InvalidDTypeError(f"dtype: expected torch.float32 or torch.float64 for a keyed table, got {dtype!r}")
     seed = int(torch.randint(2**63 - 1, (), device="cpu")) if seed is None else as_integer("seed", seed)
-    if not -(2**63) <= seed < 2**63:
-        raise InvalidArgumentError(f"seed: expected an integer that fits int64, got {seed}")
     spec = TableSpec((-1, check_count("embedding_dim", dim)), numpys)
     return KeyedWeight(ModuleTable.of(spec, Keying.of(init, seed, "", admit_after, evict_after)))
