@@ -30,6 +30,7 @@ class AbstractEmbedding(torch.nn.Module):  # type: ignore[misc]
         super().__init__()
         self.weight, (num_rows, self.embedding_dim) = weight, weight.table.shape
         self.num_embeddings = None if weight.table.is_keyed else num_rows
+        """The number of rows; None for a keyed table."""
         if padding_idx is not None and weight.table.is_keyed:
             padding_idx = as_integer("padding_idx", check_ids("padding_idx", weight.table, [padding_idx])[0])
         elif padding_idx is not None:
