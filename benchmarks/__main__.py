@@ -18,6 +18,7 @@ from gradquorum.core.engine import available_engines
 QUESTIONS = (
     "step",
     "handing_out",
+    "keyed",
     "table_size",
     "ray_step",
     "imports",
@@ -32,7 +33,7 @@ QUESTIONS = (
     "shapes",
     "adapters",
 )
-"""In this order: frameworks are loaded by the last two only, and by the processes of `step` and `ray_step`."""
+"""In this order: frameworks are loaded by the last two only, and by the processes of `step`, `keyed` and `ray_step`."""
 
 
 def parse() -> argparse.Namespace:

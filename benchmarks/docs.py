@@ -14,13 +14,15 @@ from benchmarks.report import Figure, environment_line, figures_table, figures_t
 ROOT = Path(__file__).parents[1]
 STEPS, ROUNDS = "benchmarks/results/steps.json", "benchmarks/results/rounds.json"
 RAY_STEPS, HANDING_OUT = scaling.RESULTS, "benchmarks/results/handing_out.json"
-RENEWED_ALONE = {"step": STEPS, "handing_out": HANDING_OUT, "ray_step": RAY_STEPS}
+KEYED = "benchmarks/results/keyed.json"
+RENEWED_ALONE = {"step": STEPS, "handing_out": HANDING_OUT, "keyed": KEYED, "ray_step": RAY_STEPS}
 """The questions that can be run without the others, each with the file of its results. All others are in `ROUNDS`."""
 _RESULTS = (*RENEWED_ALONE.values(), ROUNDS)
 BEGIN, END = "<!-- figures of make bench: begin -->", "<!-- figures of make bench: end -->"
 SECTIONS = {
     "Whole steps": ("step",),
     "Handing batches out": ("handing_out",),
+    "Keyed tables": ("keyed",),
     "Whole steps on Ray": ("ray_step",),
     "Whole rounds": ("shapes",),
     "Whole rounds, if the rivals keep their freed memory": ("kept_memory",),
@@ -41,6 +43,8 @@ def missing() -> list[str]:
         lines.append("matplotlib is not installed")
     if importlib.util.find_spec("fbgemm_gpu") is None:
         lines.append("fbgemm-gpu-cpu is not installed")
+    if importlib.util.find_spec("torchrec") is None:
+        lines.append("torchrec is not installed")
     return lines
 
 
@@ -84,6 +88,7 @@ def pages(runs: dict[str, Any]) -> dict[str, str]:
         f"{_source(steps)}\n\n![A step by phase](steps.svg)\n\n{summary(steps)}",
         "![Loss against time](losses.svg)\n",
         f"{_source(runs[HANDING_OUT], env)}\n\n{summary(runs[HANDING_OUT])}",
+        f"{_source(runs[KEYED], env)}\n\n{summary(runs[KEYED])}",
         f"{_source(on_ray, env)}\n\n{summary(on_ray)}",
         f"{_source(rounds, env)}\n\n![How many times longer others take](shapes.svg)\n\n{summary(rounds)}",
     ]

@@ -101,7 +101,17 @@ def num_cores() -> int:
 def environment(engines: Sequence[str]) -> dict[str, Any]:
     """Return where and with what the figures were taken."""
     versions = {"python": platform.python_version()}
-    for package in ("gradquorum", "numpy", "scipy", "torch", "tensorflow", "tensorflow_cpu", "ray", "fbgemm-gpu-cpu"):
+    for package in (
+        "gradquorum",
+        "numpy",
+        "scipy",
+        "torch",
+        "tensorflow",
+        "tensorflow_cpu",
+        "ray",
+        "fbgemm-gpu-cpu",
+        "torchrec",
+    ):
         try:
             versions[package] = importlib.metadata.version(package)
         except importlib.metadata.PackageNotFoundError:

@@ -1,0 +1,1 @@
+"""Trainings on raw ids, each in a process of its own."""
