@@ -11,12 +11,13 @@ import time
 import ray
 import torch
 from ray.cluster_utils import Cluster
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from torch import nn
 
 import gradquorum as gq
 from gradquorum.ray import Target
 from gradquorum.targets.ray.local_cluster import confined
-from tests.targets.ray.chaos import FAST_HEALTH_CHECKS, patiently
+from tests.targets.ray.chaos import FAST_HEALTH_CHECKS, node_of, patiently
 
 FIRST = {}
 """What a worker saw in its first batch."""
@@ -46,6 +47,18 @@ def train(num_shards, num_workers, after_step):
     print(f"loss {step.loss:.3f}", hashlib.sha1(b"".join(one.numpy().tobytes() for one in state)).hexdigest())
 
 
+def check_placement(other):
+    """Coordinators start beside their maker, and shards take turns."""
+    here = ray.get_runtime_context().get_node_id()
+    there = NodeAffinitySchedulingStrategy(other, soft=False)
+    ray.get(ray.remote(num_cpus=0, scheduling_strategy=there)(lambda: None).remote())  # our raylet knows the other now
+    for name in ("a", None, "b"):
+        with gq.SparseConditionalAccumulator("float32", shared_name=name, target=Target(2)) as acc:
+            client = acc._target.client
+            coordinator, *shards = map(node_of, (client.coordinator, *client.shards))
+            assert coordinator == here and set(shards) == {here, other}, (here, coordinator, shards)
+
+
 def main():
     small = {"num_cpus": 0, "object_store_memory": 128 << 20}
     head = {**small, "resources": {"shard": 4, "worker": 1}, "_system_config": FAST_HEALTH_CHECKS}
@@ -54,6 +67,7 @@ def main():
         ray.init(address=cluster.address, log_to_driver=False)
         train(1, 1, lambda step: None)
         nodes = [patiently(lambda: cluster.add_node(**small, resources={"worker": 1}))]
+        check_placement(nodes[0].node_id)
 
         def kill_the_node(step):
             if nodes and step.number >= 5 and nodes[0].node_id in step.outputs:

@@ -65,6 +65,9 @@ class Board:
 
 @ray.remote(num_cpus=0)
 class Worker:
+    def make_round(self):
+        self.acc = gq.SparseConditionalAccumulator("int64", (None, 1), "chaos", reduction_type="SUM", target=SHARDS)
+
     def work(self, name, board, worker):
         """Offer gradients until told to stop. A worker that takes the place of a killed one goes on where that was."""
         acc = gq.attach(name, "ray")
@@ -88,6 +91,10 @@ class Worker:
 def offer(acc, worker, sequence):
     ids = worker * SPACE + sequence * ROWS + np.arange(ROWS)
     return acc.apply_grad(ids, np.ones((ROWS, 1), np.int64), local_step=None, worker=worker, sequence=sequence)
+
+
+def node_of(actor):
+    return ray.get(actor.__ray_call__.remote(lambda self: ray.get_runtime_context().get_node_id()))
 
 
 def patiently(start):
@@ -131,7 +138,11 @@ class Chaos:
     def __init__(self, seed):
         self.rng = np.random.default_rng(seed)
         self.raylets = Raylets()
-        self.acc = gq.SparseConditionalAccumulator("int64", (None, 1), "chaos", reduction_type="SUM", target=SHARDS)
+        node = self.raylets.nodes[0].node_id  # so that the coordinator starts on a node that is killed
+        maker = Worker.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=False)).remote()
+        ray.get(maker.make_round.remote())
+        self.acc = gq.attach("chaos", "ray")
+        assert node_of(self.acc._target.client.coordinator) == node
         here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
         self.board = Board.options(scheduling_strategy=here).remote()  # on the head, which is not killed
         self.workers = [None] * NUM_WORKERS
@@ -176,7 +187,7 @@ class Chaos:
         elif kind == "coordinator":
             ray.kill(client.coordinator, no_restart=False)
         else:
-            self.raylets.replace_node(int(self.rng.integers(2)))
+            self.raylets.replace_node(0)  # the older one
             self.revive()
 
     def revive(self):

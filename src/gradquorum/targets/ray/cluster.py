@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from gradquorum.core.errors import GradQuorumError, UnavailableError
@@ -19,9 +19,19 @@ ACTOR_OPTIONS = {
     "max_restarts": -1,
     "max_task_retries": 0,
     "max_concurrency": _MAX_CONCURRENCY,
-    "scheduling_strategy": "DEFAULT",  # unless one is named, the creator's placement group may capture the actor
 }
 """All actors are detached, so that they outlive the process that made them. They end themselves."""
+
+
+def placed(strategy: object, resources: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options of an actor that requires these custom resources, and is placed by a strategy.
+
+    Ray ignores the strategy of an actor that requires nothing, and picks a node at random. So each requires a trace of
+    an implicit resource, which all nodes have and no other program needs.
+    """
+    from ray._raylet import IMPLICIT_RESOURCE_PREFIX
+
+    return {"scheduling_strategy": strategy, "resources": {f"{IMPLICIT_RESOURCE_PREFIX}gradquorum": 1e-4, **resources}}
 
 
 def connected_ray() -> Any:

@@ -20,7 +20,6 @@ from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.system.threads import Daemon, KeyLocks
-from gradquorum.targets.interface import PRIVATE
 from gradquorum.targets.ray.client.calls import Caller, future_of, raise_unless_lost
 from gradquorum.targets.ray.client.in_flight import InFlight
 from gradquorum.targets.ray.cluster import (
@@ -28,6 +27,7 @@ from gradquorum.targets.ray.cluster import (
     actor_id,
     actor_name,
     find_actor,
+    placed,
     runtime_context,
     shut_down_error,
     without_init,
@@ -94,9 +94,9 @@ def make_coordinator(shared_name: str, spec: RoundSpec, target: Any) -> Any:
     actor_class: Any = ray.remote(Coordinator)
     if not ray.is_initialized():
         raise shut_down_error()
-    options = {**actor_name(shared_name), **ACTOR_OPTIONS}
-    if shared_name.startswith(PRIVATE):  # beside its maker, so that it does not die with the node of a worker
-        options["scheduling_strategy"] = NodeAffinitySchedulingStrategy(runtime_context().get_node_id(), soft=True)
+    # Beside its maker, so that it does not die with the node of a worker. Soft, so that it can be restarted elsewhere.
+    here = NodeAffinitySchedulingStrategy(runtime_context().get_node_id(), soft=True)
+    options = {**actor_name(shared_name), **ACTOR_OPTIONS, **placed(here, {})}
     return actor_class.options(**options).remote(shared_name, spec, target)
 
 

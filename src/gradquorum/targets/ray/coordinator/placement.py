@@ -16,6 +16,7 @@ from gradquorum.targets.ray.cluster import (
     actor_name,
     find_actor,
     is_running,
+    placed,
     runtime_context,
     shard_name,
 )
@@ -37,8 +38,9 @@ def make_shards(shared_name: str, spec: RoundSpec, target: Any) -> tuple[Any, ..
     _kill_orphans(*owner)
     named = {name: value for name, value in target.resources.items() if name in _NAMED_OPTIONS}
     custom = {name: value for name, value in target.resources.items() if name not in _NAMED_OPTIONS}
-    named.setdefault("scheduling_strategy", "SPREAD")  # so that not all die with one node
-    options = {**ACTOR_OPTIONS, **named, "resources": custom}
+    # Spread, so that not all die with one node.
+    where = {"resources": custom} if "scheduling_strategy" in named else placed("SPREAD", custom)
+    options = {**ACTOR_OPTIONS, **named, **where}
     shard_class: Any = ray.remote(Shard)
     try:
         classes = [
