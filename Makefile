@@ -4,6 +4,8 @@
 PYTHON ?= python3
 NEWEST_PYTHON ?=
 DEMO_ARGS ?=
+TUTORIAL_ARGS ?=
+WORDNET ?= /usr/share/wordnet/data.noun
 BENCH_ARGS ?=
 FUZZ_SECONDS ?= 30
 GUARD_ARGS ?=
@@ -18,8 +20,8 @@ SHELL := /bin/sh
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
-.PHONY: help demo test test-slow test-frameworks test-ray test-newest test-all soak lint bench sanitize sanitize-cpp sanitize-python \
-        fuzz guard accept-instructions docs dist clean FORCE
+.PHONY: help demo tutorial test test-slow test-frameworks test-ray test-newest test-all soak lint bench sanitize sanitize-cpp \
+        sanitize-python fuzz guard accept-instructions docs dist clean FORCE
 
 MAIN := .venv
 ALL := .venv-all
@@ -101,13 +103,25 @@ $(1)/.group-$(2): $(1)/.package pyproject.toml
 	@echo "make: installing the $(2) tools into $$(@D)"
 	@$$(PIP_INSTALL) --group $(2) && touch $$@
 endef
-$(foreach venv,$(VENVS),$(foreach group,lint test frameworks models rivals ray docs dist,$(eval $(call group_rule,$(venv),$(group)))))
+$(foreach venv,$(VENVS),$(foreach group,lint test frameworks models rivals ray tutorial docs dist,$(eval $(call group_rule,$(venv),$(group)))))
 
 # --- what people run --------------------------------------------------------------------------------------------------
 
 demo: $(MAIN)/.package ## four workers train word vectors on real text (DEMO_ARGS="--workers 8")
 	@$(MAIN)/bin/gradquorum demo $(DEMO_ARGS)
 	@echo "make demo: it worked."
+
+# The data comes first: the environment takes minutes to make.
+tutorial: $(WORDNET) $(ALL)/.group-tutorial ## train on WordNet's nouns in PyTorch, then ask the saved model (TUTORIAL_ARGS="--workers 2")
+	@rm -f build/wordnet.pt
+	$(ALL)/bin/python examples/wordnet.py build/wordnet.pt --data $(WORDNET) $(TUTORIAL_ARGS)
+	$(ALL)/bin/python examples/wordnet.py build/wordnet.pt --ask dog.02084071 animal.00015388 plant.00017222
+	@echo "make tutorial: it worked. docs/tutorial.md explains the program."
+
+$(WORDNET):
+	@echo "make: $@ is missing. On Debian and Ubuntu: sudo apt-get install wordnet-base" >&2
+	@echo "Elsewhere, get WordNet 3.0 from https://wordnet.princeton.edu, and add WORDNET=/path/to/data.noun" >&2
+	@exit 1
 
 # $(1): Python. Says which engine is installed, and fails when it is not the one to be expected on this machine.
 define check_engine
@@ -126,7 +140,7 @@ PLAIN_TESTS := $(NO_FRAMEWORK_FOLDERS) -m "not ray and not frameworks"
 SLOW_TESTS := $(NO_FRAMEWORK_FOLDERS) -m "not ray and not frameworks and not quick"
 FRAMEWORK_TESTS := tests -m frameworks
 RAY_TESTS := $(NO_FRAMEWORK_FOLDERS) -m "ray and not frameworks"
-ALL_INSTALLED := $(ALL)/.group-test $(ALL)/.group-frameworks $(ALL)/.group-models $(ALL)/.group-ray
+ALL_INSTALLED := $(ALL)/.group-test $(ALL)/.group-frameworks $(ALL)/.group-models $(ALL)/.group-ray $(ALL)/.group-tutorial
 
 test: $(MAIN)/.group-test ## the quick tests, under 90 seconds on two cores
 	$(call check_engine,$(MAIN)/bin/python)
@@ -138,7 +152,7 @@ test-slow: $(MAIN)/.group-test ## the slow tests: installs, fuzzing, examples, k
 	$(MAIN)/bin/python $(PYTEST) --tier ci --require-all $(SLOW_TESTS) $(PYTEST_ARGS)
 	@echo "make test-slow: everything passed."
 
-test-frameworks: $(ALL_INSTALLED) ## the tests with PyTorch, JAX and TensorFlow
+test-frameworks: $(ALL_INSTALLED) ## the tests with PyTorch, JAX and TensorFlow (needs wordnet-base)
 	$(call check_engine,$(ALL)/bin/python)
 	$(ALL)/bin/python $(PYTEST) --tier ci --require-all $(FRAMEWORK_TESTS) $(PYTEST_ARGS)
 	@echo "make test-frameworks: everything passed."

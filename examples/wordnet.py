@@ -1,0 +1,180 @@
+"""From a file of strings to a served answer: learn what each noun of WordNet is a kind of.
+
+    python examples/wordnet.py CHECKPOINT [--workers 2] [--ray local]
+    python examples/wordnet.py CHECKPOINT --ask dog.02084071 animal.00015388 plant.00017222
+
+docs/tutorial.md explains it. The data's licence is at the top of its file:
+WordNet 3.0 Copyright 2006 by Princeton University. All rights reserved.
+"""
+
+import argparse
+import contextlib
+import functools
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+from tqdm import tqdm
+
+import gradquorum as gq
+from gradquorum.targets.ray.local_cluster import local_cluster
+
+WORDNET = Path("/usr/share/wordnet/data.noun")
+DIM, EPOCHS, BATCH_SIZE, HELD_OUT = 16, 3, 1024, 37_000
+
+
+def read_kinds(path: Path) -> dict[str, set[str]]:
+    """Return for each noun all that it is a kind of: a dog is a canine, and so a mammal and an animal, too."""
+    names, parents = {}, {}
+    for line in path.read_text(encoding="utf-8").splitlines():
+        if line.startswith(" "):  # the licence
+            continue
+        number, _, _, _, word, *rest = line.partition("|")[0].split()
+        names[number] = f"{word}.{number}"
+        parents[number] = [rest[i + 1] for i, field in enumerate(rest) if field in ("@", "@i")]
+
+    @functools.cache
+    def kinds_of(number: str) -> set[str]:
+        return {kind for parent in parents[number] for kind in (names[parent], *kinds_of(parent))}
+
+    return {name: kinds_of(number) for number, name in names.items()}
+
+
+def ids_of(strings: list) -> Tensor:
+    return torch.from_numpy(gq.string_ids(strings))
+
+
+class Data(NamedTuple):
+    """Pairs of ids: a noun and a kind."""
+
+    training: Tensor
+    held_out: Tensor
+    false: Tensor
+
+
+def split(kinds_of: dict[str, set[str]]) -> Data:
+    pairs = [(noun, kind) for noun, kinds in kinds_of.items() for kind in sorted(kinds)]
+    pairs = [pairs[i] for i in torch.randperm(len(pairs)).tolist()]
+    held_out, training = pairs[:HELD_OUT], pairs[HELD_OUT:]
+
+    nouns = list(kinds_of)
+    guesses = [(nouns[torch.randint(len(nouns), ())], kind) for _, kind in held_out]
+    false = [(noun, kind) for noun, kind in guesses if kind not in kinds_of[noun]]
+    return Data(ids_of(training), ids_of(held_out), ids_of(false))
+
+
+class Model(nn.Module):
+    """Gives a noun and a kind a score, which is positive if the noun seems to be of that kind."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.nouns = gq.torch.KeyedEmbedding(DIM)
+        self.kinds = gq.torch.KeyedEmbedding(DIM)
+
+    def forward(self, nouns: Tensor, kinds: Tensor) -> Tensor:
+        return (self.nouns(nouns) * self.kinds(kinds)).sum(-1)
+
+
+def loss_of(model: Model, batch: Tensor, all_nouns: Tensor, all_kinds: Tensor) -> Tensor:
+    nouns, kinds = batch.T
+    random_nouns = all_nouns[torch.randint(len(all_nouns), nouns.shape)]
+    random_kinds = all_kinds[torch.randint(len(all_kinds), kinds.shape)]
+    scores = model(torch.stack([nouns, random_nouns, nouns]), torch.stack([kinds, kinds, random_kinds]))
+    true, false = scores[0], scores[1:]
+    return nn.functional.softplus(-true).sum() + nn.functional.softplus(false).sum()
+
+
+@torch.no_grad()
+def auc(model: Model, data: Data) -> float:
+    """Return the chance that a held-out pair scores higher than a false one. A tie counts half."""
+    true, false = model(*data.held_out.T), model(*data.false.T).sort().values
+    beaten = (torch.searchsorted(false, true) + torch.searchsorted(false, true, right=True)) / 2
+    return beaten.mean().item() / len(false)
+
+
+def save(checkpoint: Path, pool: gq.torch.WorkerPool, parts: dict) -> None:
+    unfinished = Path(f"{checkpoint}.part")
+    with pool.gathered():
+        states = {name: part.state_dict() for name, part in parts.items()}
+        torch.save({**states, "step": pool.step}, unfinished)
+    unfinished.replace(checkpoint)  # so that a kill never leaves half a checkpoint
+
+
+def resume(checkpoint: Path, pool: gq.torch.WorkerPool, parts: dict) -> None:
+    saved = torch.load(checkpoint)
+    with pool.gathered():
+        for name, part in parts.items():
+            part.load_state_dict(saved[name])
+    pool.step = saved["step"]
+
+
+def train(model: Model, data: Data, checkpoint: Path, num_workers: int = 0, target: str | None = None) -> None:
+    nouns, kinds = data.training.T
+    loss = functools.partial(loss_of, all_nouns=nouns.unique(), all_kinds=kinds.unique())
+    optimizer = gq.torch.optim.Adagrad(model.parameters(), lr=0.4, initial_accumulator_value=0.01)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, gamma=0.8)
+    parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler}
+
+    with gq.torch.WorkerPool(model, num_workers, batches_per_step=4, target=target, optimizer=optimizer) as pool:
+        if checkpoint.exists():
+            resume(checkpoint, pool, parts)
+            print(f"{checkpoint} has {scheduler.last_epoch} of {EPOCHS} epochs")
+
+        for epoch in range(scheduler.last_epoch + 1, EPOCHS + 1):
+            torch.manual_seed(epoch)  # a resumed run shuffles alike
+            batches = data.training[torch.randperm(len(data.training))].split(BATCH_SIZE)
+            model.train()
+            for _ in tqdm(pool.backward(loss, batches), desc=f"epoch {epoch}", leave=False, disable=None):
+                optimizer.step()
+            scheduler.step()
+
+            model.eval()
+            print(f"epoch {epoch}: held-out AUC {auc(model, data):.3f}")
+            save(checkpoint, pool, parts)
+
+
+@torch.no_grad()
+def ask(checkpoint: Path, noun: str, *kinds: str) -> None:
+    model = Model().eval()
+    model.load_state_dict(torch.load(checkpoint)["model"])
+    for kind, score in zip(kinds, model(ids_of([noun]), ids_of(list(kinds))), strict=True):
+        answer = "yes" if score > 0 else "no" if score < 0 else "unknown name"
+        print(f"Is {noun} a kind of {kind}? {answer} ({score:.1f})")
+
+
+def ray_cluster(address: str, num_workers: int) -> contextlib.AbstractContextManager:
+    """Join a cluster. The address "local" starts one that stays on this machine."""
+    import ray
+
+    return local_cluster(num_cpus=num_workers) if address == "local" else ray.init(address)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("checkpoint", type=Path, help="a file; if it exists, the training goes on from there")
+    parser.add_argument("--data", type=Path, default=WORDNET, help="WordNet's data.noun (default: %(default)s)")
+    parser.add_argument("--workers", type=int, default=0, help="how many; by default all runs in this process")
+    parser.add_argument("--ray", metavar="ADDRESS", help='of a cluster to train on; "local" starts one')
+    parser.add_argument("--ask", nargs="+", metavar="NAME", help="do not train: is this noun of these kinds?")
+    args = parser.parse_args()
+
+    if args.ask:
+        if len(args.ask) < 2:
+            parser.error("--ask needs a noun and at least one kind")
+        if not args.checkpoint.is_file():
+            parser.error(f"{args.checkpoint} is missing: train first, without --ask")
+        ask(args.checkpoint, *args.ask)
+        return
+
+    if not args.data.is_file():
+        parser.error(f"{args.data} is missing: run `apt-get install wordnet-base`, or give your data.noun as --data")
+    args.checkpoint.parent.mkdir(parents=True, exist_ok=True)
+    torch.manual_seed(0)
+    data = split(read_kinds(args.data))
+    with ray_cluster(args.ray, args.workers) if args.ray else contextlib.nullcontext():
+        train(Model(), data, args.checkpoint, args.workers, "ray" if args.ray else None)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,157 @@
+"""The tutorial's program learns WordNet however it is run, and its page shows its code and what it prints."""
+
+import contextlib
+import io
+import re
+import runpy
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from gradquorum.targets.ray.local_cluster import confined
+
+torch = pytest.importorskip("torch")
+pytest.importorskip("tqdm")
+wordnet = pytest.importorskip("examples.wordnet")
+hashing = pytest.importorskip("benchmarks.hashing")
+pytestmark = pytest.mark.skipif(not wordnet.WORDNET.exists(), reason="needs the package wordnet-base")
+
+EXAMPLE = Path(wordnet.__file__)
+PAGE = (EXAMPLE.parents[1] / "docs" / "tutorial.md").read_text(encoding="utf-8")
+SHOWN = dict(re.findall(r"^\$ python examples/wordnet.py (.*?)\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL))
+"""The output on the page, by the arguments of its command."""
+FIGURE = re.compile(r"-?\b\d\.\d+")
+
+
+def figures_of(text):
+    return [float(figure) for figure in FIGURE.findall(text)]
+
+
+def assert_shown(arguments, output, tolerance=0.0015):
+    """The last digit may differ on another kind of processor."""
+    assert FIGURE.sub("#", output) == FIGURE.sub("#", SHOWN[arguments])
+    assert figures_of(output) == pytest.approx(figures_of(SHOWN[arguments]), abs=tolerance)
+
+
+def assert_same_model(*checkpoints):
+    torch.testing.assert_close(*(torch.load(path)["model"] for path in checkpoints), rtol=0, atol=0)
+
+
+def run(folder, arguments, program=EXAMPLE):
+    command = [sys.executable, program, *arguments.split()]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=280)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("tutorial")
+    (folder / "build").mkdir()
+    return folder
+
+
+@pytest.fixture(scope="module")
+def begin():
+    """Return a function that gives a new model and the data as the program's `main` does, but reads them only once."""
+    torch.manual_seed(0)
+    data, state = wordnet.split(wordnet.read_kinds(wordnet.WORDNET)), torch.get_rng_state()
+
+    def begin():
+        torch.set_rng_state(state)
+        return wordnet.Model(), data
+
+    return begin
+
+
+@pytest.fixture(scope="module")
+def trained(begin, folder):
+    """Train with one worker into build/first.pt, and return the output."""
+    with contextlib.redirect_stdout(io.StringIO()) as output:
+        wordnet.train(*begin(), folder / "build/first.pt", num_workers=1)
+    return output.getvalue()
+
+
+def test_code_on_the_page_is_the_programs():
+    blocks = re.findall(r"^```python\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
+    assert len(blocks) >= 8
+    assert [block for block in blocks if f"\n\n{block}\n\n" not in EXAMPLE.read_text(encoding="utf-8")] == []
+
+
+def test_held_out_pairs_are_not_trained_on_and_false_pairs_are_false(begin):
+    training, held_out, false = (set(map(tuple, pairs.tolist())) for pairs in begin()[1])
+    assert len(held_out) == 37_000 and f"{len(training) + len(held_out):,} such facts" in PAGE
+    assert not held_out & training and not false & (training | held_out)
+    assert tuple(wordnet.ids_of(["dog.02084071", "animal.00015388"]).tolist()) in held_out
+
+
+def test_auc_counts_ties_half():
+    held_out, false = torch.tensor([[3, 0], [2, 0]]), torch.tensor([[4, 0], [2, 0], [1, 0], [0, 0]])
+    assert wordnet.auc(lambda nouns, kinds: nouns + kinds, wordnet.Data(None, held_out, false)) == (3 + 2.5) / 8
+
+
+def test_training_reaches_the_auc_on_the_page(trained):
+    assert figures_of(trained)[-1] >= 0.91
+    assert_shown("build/first.pt", trained)
+    assert_shown("build/workers.pt --workers 2", trained)
+    assert_shown("build/ray.pt --workers 2 --ray local", trained)
+
+
+def test_two_workers_stopped_while_saving_and_resumed_end_as_one_worker_does(begin, trained, folder, monkeypatch):
+    def save_a_part_of_the_third(state, path, save=torch.save):
+        save(state, path)
+        if state["scheduler"]["last_epoch"] == 3:
+            path.write_bytes(path.read_bytes()[:100])
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(torch, "save", save_a_part_of_the_third)
+    with pytest.raises(KeyboardInterrupt):
+        wordnet.train(*begin(), folder / "build/stopped.pt", num_workers=2)
+    assert_shown("build/stopped.pt", run(folder, "build/stopped.pt --workers 2"))
+    assert_same_model(folder / "build/stopped.pt", folder / "build/first.pt")
+
+
+def test_another_process_answers_from_the_checkpoint(trained, folder):
+    (arguments,) = (arguments for arguments in SHOWN if "--ask" in arguments)
+    assert_shown(arguments, run(folder, arguments), tolerance=0.15)
+
+
+@pytest.mark.ray
+def test_training_resumed_on_ray_ends_as_on_one_machine(ray_cluster, begin, trained, folder):
+    """A fourth epoch, over few pairs: a whole training takes minutes there."""
+    code = EXAMPLE.read_text(encoding="utf-8").replace("range(scheduler.last_epoch + 1, EPOCHS + 1)", "[4]")
+    (short := folder / "short.py").write_text(code.replace(".split(BATCH_SIZE)", ".split(BATCH_SIZE)[:20]"))
+    for name in "here.pt", "ray.pt":
+        shutil.copy(folder / "build/first.pt", folder / name)
+    runpy.run_path(str(short))["train"](*begin(), folder / "here.pt")
+    with confined():
+        output = run(folder, f"ray.pt --workers 2 --ray {ray_cluster.get_runtime_context().gcs_address}", short)
+    assert "epoch 4" in output
+    assert_same_model(folder / "ray.pt", folder / "here.pt")
+
+
+@pytest.mark.parametrize("trains", [False, pytest.param(True, marks=pytest.mark.soak)])
+def test_hashed_tables_are_as_the_page_says(begin, trains):
+    _, data = begin()
+    nouns, kinds = (len(ids.unique()) for ids in data.training.T)
+    assert f"| keyed | {nouns:,} | {kinds:,} |" in PAGE
+    nouns, kinds = (hashing.HashedEmbedding(count).num_embeddings for count in (nouns, kinds))
+    low, high = figures_of(re.search(rf"\| hashed into equal memory \| {nouns:,} \| {kinds:,} \|.*", PAGE)[0])
+    if trains:
+        assert low - 0.005 < hashing.trained_auc(data, hashed=True) < high + 0.005
+
+
+@pytest.mark.parametrize(
+    ("arguments", "advice"),
+    [("--data none", "install wordnet-base"), ("--ask dog animal", "train first"), ("--ask dog", "at least one kind")],
+)
+def test_program_says_what_is_missing(arguments, advice, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "argv", ["wordnet.py", "build/none.pt", *arguments.split()])
+    with pytest.raises(SystemExit):
+        wordnet.main()
+    assert advice in capsys.readouterr().err
+    assert list(tmp_path.iterdir()) == []
