@@ -18,7 +18,7 @@ validation:
 theme:
   name: material
   font: false # they would come from another host
-  features: [content.code.copy, navigation.footer, navigation.prune, search.highlight, toc.follow]
+  features: [content.code.copy, navigation.footer, navigation.prune, navigation.sections, search.highlight, toc.follow]
   palette:
     - { media: "(prefers-color-scheme: light)", scheme: default }
     - { media: "(prefers-color-scheme: dark)", scheme: slate }

@@ -5,9 +5,6 @@ import re
 import signal
 import subprocess
 import sys
-from pathlib import Path
-
-ROOT = Path(__file__).parents[1]
 
 _DRIVER = """
 import os, runpy, signal, sys
@@ -27,13 +24,6 @@ if os.environ["CLUSTER"]:
 del sys.argv[0]
 runpy.run_path(sys.argv[0], run_name="__main__")
 """
-
-
-def program_of(page, folder):
-    """Write the first program of a page to a file, and return that."""
-    text = (ROOT / "docs" / page).read_text(encoding="utf-8")
-    (folder / "program.py").write_text(re.search(r"^```python\n(.*?)^```", text, re.MULTILINE | re.DOTALL)[1])
-    return folder / "program.py"
 
 
 def steps_after_kill(program, folder, kill_at, *arguments, cluster=""):

@@ -1,30 +1,70 @@
-"""The examples in the documentation do what it says, its links lead somewhere, and it stays short."""
+"""The programs in the documentation do what it says, and its links lead somewhere."""
 
 import doctest
 import re
-from pathlib import Path
 
 import pytest
 
 import gradquorum as gq
 from gradquorum.targets.process.protocol import messages
+from tests import manual
+from tests.manual import ROOT, blocks_of
 
-ROOT = Path(__file__).parent.parent
 DOCS = ROOT / "docs"
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "CHANGELOG.md", *sorted(DOCS.glob("*.md"))]
+PAGES = [*manual.PAGES, ROOT / "CONTRIBUTING.md", ROOT / "CHANGELOG.md"]
 
 
-@pytest.mark.parametrize("name", ["staleness.md", "checkpoints.md", "parameters.md", "keyed.md"])
-def test_examples_print_what_the_page_says(name):
-    if name == "checkpoints.md":
-        pytest.importorskip("safetensors")
-    text = (DOCS / name).read_text(encoding="utf-8")
-    text = re.sub(r"^## In PyTorch$.*?(?=^## )", "", text, flags=re.MULTILINE | re.DOTALL)  # tests/torch runs that
-    done = doctest.DocTestRunner().run(
-        doctest.DocTestParser().get_doctest(text, {"__name__": "__main__"}, name, None, 0)
-    )
-    assert done.attempted > 5
-    assert not done.failed
+def unnamed_blocks_of(page):
+    if page.name == "tutorial.md":
+        return []  # tests/torch/test_tutorial.py finds each of its blocks in the example, and runs that
+    return [block for block in blocks_of(page) if block.name is None]
+
+
+def frameworks_of(page):
+    return {*re.findall(r"\b(torch|jax|optax)\b", "".join(block.code for block in unnamed_blocks_of(page)))}
+
+
+def run_page(page, capsys):
+    """Run the blocks that have no test of their own, in one namespace, as a reader would type them in."""
+    names = {"__name__": "__main__"}
+    for block in unnamed_blocks_of(page):
+        if block.code.startswith(">>>"):
+            test = doctest.DocTestParser().get_doctest(block.code, names, page.name, None, 0)
+            assert not doctest.DocTestRunner(verbose=False).run(test, clear_globs=False).failed
+            names = test.globs
+        else:
+            exec(block.code, names)
+            assert capsys.readouterr().out == block.output
+
+
+@pytest.mark.parametrize(
+    "page",
+    [
+        pytest.param(page, id=page.name, marks=[pytest.mark.frameworks] if frameworks_of(page) else [])
+        for page in manual.PAGES
+        if unnamed_blocks_of(page)
+    ],
+)
+def test_programs_print_what_the_page_says(page, capsys, tmp_path, monkeypatch):
+    for framework in frameworks_of(page):
+        pytest.importorskip(framework)
+    monkeypatch.chdir(tmp_path)
+    run_page(page, capsys)
+
+
+@pytest.mark.parametrize(
+    "text", ["```python\nprint(1)\n```\n\n```\n2\n```\n", "* a\n  ```python\n  >>> 1\n  2\n  ```\n"]
+)
+def test_wrong_output_is_found(text, capsys, tmp_path):
+    (page := tmp_path / "page.md").write_text(text)
+    with pytest.raises(AssertionError):
+        run_page(page, capsys)
+
+
+def test_every_named_block_is_used_by_a_test():
+    tests = "".join(file.read_text(encoding="utf-8") for file in (ROOT / "tests").rglob("test_*.py"))
+    names = [block.name for page in manual.PAGES for block in blocks_of(page) if block.name]
+    assert sorted(names) == sorted({*re.findall(r'\bblock\("([\w-]+)"\)', tests)})
 
 
 def test_overview_names_everything_at_the_top_level():

@@ -17,7 +17,7 @@ ROOT = Path(__file__).parent.parent
 pytestmark = pytest.mark.slow
 
 PROJECT = {
-    "README.md": "# Home\n\n## Documentation\n\n| page |\n|---|\n| [Page](docs/page.md) |\n",
+    "README.md": "# Home\n\n## Documentation\n\n| part | pages |\n|---|---|\n| Reference | [Page](docs/page.md) |\n",
     "CONTRIBUTING.md": "# Contributing\n",
     "CHANGELOG.md": "# Changelog\n",
     "docs/page.md": "# Page\n\n[a](../README.md#documentation) [b](../examples/one.py) `gq.adapter.Thing.run()`\n",
@@ -86,6 +86,13 @@ def site():
     if not (ROOT / "build" / "site" / "index.html").exists():
         pytest.skip("run make docs first")
     return ROOT / "build" / "site"
+
+
+def test_navigation_has_the_four_parts_and_their_subsections(site):
+    navigation = (site / "parameters.html").read_text(encoding="utf-8").partition("<article")[0]
+    titles = re.findall(r'class="md-ellipsis">\s*([^<]*?)\s*<', navigation)
+    expected = ["Start", "How to", "Building blocks", "Concepts", "Reference", "Classes and functions"]
+    assert [title for title in titles if title in expected] == expected
 
 
 def test_reference_has_every_public_module(site):

@@ -26,6 +26,19 @@ def in_site(path):
     return TOP_PAGES.get(path, path.removeprefix("docs/"))
 
 
+def parts_of(readme):
+    """Yield a section of the navigation for each row of the README's table. ``. Title:`` begins a subsection."""
+    table = readme.partition("\n## Documentation\n")[2]
+    for part, cell in re.findall(r"^\| ([^|]+) \| (\[.*) \|$", table, re.MULTILINE):
+        first, *rest = re.split(r"\. ([\w ]+): ", cell)
+        subsections = [{title: pages_in(text)} for title, text in zip(rest[::2], rest[1::2], strict=True)]
+        yield {part: pages_in(first) + subsections}
+
+
+def pages_in(text):
+    return [{title: uri} for title, uri in re.findall(r"\[([^]]+)\]\(docs/([\w-]+\.md)\)", text)]
+
+
 def on_files(files, config):
     """Add the pages at the top of the repository and the examples; order all as the README's table does."""
     root = Path(config.config_file_path).parent
@@ -41,9 +54,7 @@ def on_files(files, config):
     for uri, text in pages.items():
         files.append(File.generated(config, uri, content=text))
 
-    table = pages["index.md"].partition("\n## Documentation\n")[2]
-    listed = re.findall(r"^\| \[([^]]+)\]\(docs/([\w-]+\.md)\)", table, re.MULTILINE)
-    config.nav = [{"Home": "index.md"}, *({title: uri} for title, uri in listed), {"Examples": examples}]
+    config.nav = [{"Home": "index.md"}, *parts_of(pages["index.md"]), {"Examples": examples}]
     config.nav += [{"Contributing": "contributing.md"}, {"Changelog": "changelog.md"}]
 
 

@@ -85,7 +85,8 @@ def on_files(files, config):
             files.append(File.generated(config, f"reference/{path}.md", content=text))
         titles = {path: path.removeprefix(module.path)[1:] or "Summary" for path in pages}
         sections.append({module.path: [{title: f"reference/{path}.md"} for path, title in titles.items()]})
-    config.nav.insert(-3, {"Reference": sections})  # before examples, contributing and changelog
+    [reference] = [part["Reference"] for part in config.nav if "Reference" in part]
+    reference.append({"Classes and functions": sections})
 
 
 def on_page_content(html, page, **_):

@@ -4,12 +4,14 @@ import os
 import re
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
 import pytest
 
 import gradquorum as gq
+from tests.manual import block
 from tests.tensorflow.learning_rate import measure
 
 ROOT = Path(__file__).parents[2]
@@ -39,18 +41,57 @@ def test_tensorflow_accumulation():
     )
 
 
-def test_update_with_keras_of_the_page(tf):
-    import keras
+@pytest.mark.usefixtures("gqtf")
+def test_accumulator_of_the_page():
+    exec(block("tf-accumulator"), names := {})
+    assert np.asarray(names["take"].indices).tolist() == [1, 3]
+    assert np.asarray(names["take"].values).tolist() == [[2], [1]]
 
-    page = (ROOT / "docs" / "from-tensorflow.md").read_text(encoding="utf-8")
-    code = re.search(r"^(def update.*?)^```", page, re.MULTILINE | re.DOTALL)[1]
-    table = np.ones((3, 1), "float32")
-    names = {"tf": tf, "table": table, "variable": tf.Variable(table), "optimizer": keras.optimizers.SGD(0.5)}
-    exec(code, names)
-    group = gq.AccumulatorGroup({"table": gq.SparseSpec("float32", (3, 1))})
-    group.apply({"table": ([1, 1], [[1.0], [3.0]])})
-    names["update"](group.take(1))
-    assert table.ravel().tolist() == [1, -1, 1]
+
+@pytest.mark.usefixtures("tf")
+def test_worker_of_the_page_learns():
+    exec(block("tf-worker"), names := {})
+    sizes = {"user": 200, "item": 100}
+    members = {name: gq.SparseSpec("float32", (size, 8), "MEAN_BY_COUNT") for name, size in sizes.items()}
+    group = gq.AccumulatorGroup(members, expected_workers=1, max_per_worker=1)
+    params = gq.Parameters(group, gq.optim.Adagrad(0.1), init=gq.init.Normal(0, 0.1))
+    with ThreadPoolExecutor(1) as threads, gq.SyncReplicas(group, 1, num_workers=1, update=params) as sync:
+        threads.submit(names["work"], sync, params, 0)
+        sync.run(200, timeout=60)
+    guess = params.export("user") @ params.export("item").T
+    assert np.square(guess - np.indices(guess.shape).sum(0) % 2).mean() < 0.01  # it begins at 0.5
+
+
+@pytest.mark.usefixtures("tf")
+def test_update_with_keras_of_the_page_keeps_the_table_equal_to_the_variable():
+    exec(block("tf-keras-update"), names := {})
+    table, first = names["table"], names["table"].copy()
+    group = gq.AccumulatorGroup({"user": gq.SparseSpec("float32", table.shape)})
+    for ids in [1, 1], [7, 4]:
+        group.apply({"user": (ids, np.ones((2, 8), "float32"))}, local_step=None)
+        names["update"](group.take(1))
+    assert np.flatnonzero((table < first).all(1)).tolist() == [1, 4, 7]
+    np.testing.assert_array_equal(table, names["variable"].numpy())
+
+
+@pytest.mark.parametrize("num_partitions", [1, 3])
+def test_tables_brought_over_as_on_the_page_give_the_rows_that_tensorflow_looks_up(
+    tf, tmp_path, monkeypatch, num_partitions
+):
+    torch = pytest.importorskip("torch")
+    monkeypatch.chdir(tmp_path)
+    v1, vocabulary = tf.compat.v1, list("abcdefgh")
+    with v1.Graph().as_default(), v1.Session() as session:
+        table = v1.get_variable("user_embedding", (8, 2), partitioner=v1.fixed_size_partitioner(num_partitions))
+        session.run(v1.global_variables_initializer())
+        expected = session.run(v1.nn.embedding_lookup(table, tf.range(8)))
+        v1.train.Saver().save(session, "./model.ckpt")
+
+    exec(block("tf-checkpoint"), names := {"vocabulary": vocabulary, "num_partitions": num_partitions})
+    assert np.array_equal(names["params"].export("user"), expected) == (num_partitions == 1)
+    exec(block("tf-checkpoint-mod") + block("tf-checkpoint-torch"), names)
+    np.testing.assert_array_equal(names["fixed"](torch.arange(8)).detach(), expected)
+    np.testing.assert_array_equal(names["keyed"](torch.from_numpy(gq.string_ids(vocabulary))).detach(), expected)
 
 
 def test_learning_rate_note_is_as_measured(tf, gqtf):

@@ -1,16 +1,15 @@
 """`SyncReplicasOptimizer`, used as programs of TensorFlow 1 use it."""
 
 import inspect
-import re
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
+from tests.manual import block
 from tests.support import TIMEOUT
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
@@ -76,8 +75,7 @@ def test_update_is_the_mean_also_for_repeated_and_unsorted_ids(v1, model, resour
 
 
 def test_example_of_the_page_prints_what_it_says(tf, capsys):
-    page = (Path(__file__).parents[2] / "docs" / "from-tensorflow.md").read_text(encoding="utf-8")
-    code = re.search(r"## From `SyncReplicasOptimizer`.*?```python\n(.*?)```", page, re.DOTALL)[1]
+    code = block("tf-optimizer")
     exec(code, {})
     assert f"# {capsys.readouterr().out}" in code
 

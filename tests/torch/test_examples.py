@@ -1,6 +1,5 @@
 """The examples and the page run, and do what they say; the adapters load when they are named, and only then."""
 
-import doctest
 import functools
 import os
 import re
@@ -13,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import gradquorum as gq
+from tests.manual import block
 from tests.resuming import steps_after_kill
 
 pytestmark = pytest.mark.frameworks
@@ -70,8 +70,7 @@ def test_torch_recommender_learns_and_ends_with_the_same_bits_after_a_kill(tmp_p
 @pytest.mark.skipif(sys.platform != "linux", reason="the process target is for Linux")
 def test_matrix_factorisation_of_the_page_on_training(tmp_path):
     pytest.importorskip("torch")
-    page = (ROOT / "docs" / "training.md").read_text(encoding="utf-8")
-    code = re.search(r"^## With PyTorch and processes$.*?^```python\n(.*?)^```", page, re.MULTILINE | re.DOTALL)[1]
+    code = block("backups-torch")
     code += "    guess = (model.user.weight @ model.item.weight.T).detach().numpy()\n"
     code += "    print(((guess - np.indices(guess.shape).sum(0) % 2) ** 2).mean())\n"
     program = tmp_path / "program.py"
@@ -85,10 +84,7 @@ def test_matrix_factorisation_of_the_page_on_training(tmp_path):
 @pytest.mark.skipif(sys.platform != "linux", reason="the process target is for Linux")
 def test_saving_and_resuming_of_the_page_on_training(tmp_path):
     pytest.importorskip("torch")
-    page = (ROOT / "docs" / "training.md").read_text(encoding="utf-8")
-    code = re.search(r"^## With PyTorch and processes$.*?^```python\n(.*?)^```", page, re.MULTILINE | re.DOTALL)[1]
-    section = page.partition("### Saving and resuming")[2]
-    save, load = re.findall(r"^```python\n(.*?)^```", section, re.MULTILINE | re.DOTALL)[:2]
+    code, save, load = block("backups-torch"), block("backups-save"), block("backups-load")
     training = '            print(sync.run(200, timeout=60), "rounds")\n'
     start = "        with gq.SyncReplicas("
     assert code.count(training) == code.count(start) == 1
@@ -106,8 +102,7 @@ def test_saving_and_resuming_of_the_page_on_training(tmp_path):
 
 def test_models_of_threads_of_the_page_on_training():
     torch = pytest.importorskip("torch")
-    page = (ROOT / "docs" / "training.md").read_text(encoding="utf-8")
-    code = re.search(r"^(own = Model.*?)^```", page, re.MULTILINE | re.DOTALL)[1]
+    code = block("backups-threads")
     names = {"Model": lambda: torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 1))}
     model = names["model"] = names["Model"]()
     exec(code, names)
@@ -122,8 +117,7 @@ def test_models_of_threads_of_the_page_on_training():
 
 def test_update_with_clipping_and_a_scheduler_of_the_page_on_training():
     torch = pytest.importorskip("torch")
-    page = (ROOT / "docs" / "training.md").read_text(encoding="utf-8")
-    code = re.search(r"^(def update.*?)^```", page, re.MULTILINE | re.DOTALL)[1]
+    code = block("backups-update")
     params = torch.nn.ParameterDict({"bias": torch.ones(1), "emb": torch.ones(3, 1)})
     optimizer = gq.torch.optim.SGD(params.parameters(), lr=0.5)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
@@ -161,9 +155,8 @@ def test_torch_dlrm_is_a_program_for_one_process_with_fifteen_lines_changed(caps
     request.addfinalizer(functools.partial(torch.set_num_threads, torch.get_num_threads()))
     torch.set_num_threads(1)  # beside other tests, more threads wait for each other
     ported = (ROOT / "examples" / "torch_dlrm.py").read_text(encoding="utf-8")
-    page = (ROOT / "docs" / "pytorch-and-jax.md").read_text(encoding="utf-8")
     original, num_changed = ported, 0
-    for hunk in re.search(r"^```diff\n(.*?)^```", page, re.MULTILINE | re.DOTALL)[1].split(" ...\n"):
+    for hunk in block("dlrm").split(" ...\n"):
         old, new = (re.findall(rf"^\{sign}(.*\n)", hunk, re.MULTILINE) for sign in "-+")
         assert original.count("".join(new)) == 1
         original = original.replace("".join(new), "".join(old))
@@ -187,15 +180,6 @@ def test_jax_word_vectors_learns_and_compiles_once_in_each_worker(tmp_path):
     found = re.fullmatch(r"100 steps; the nearest word is of the same topic for (\d+)% of the words\n", output)
     assert found
     assert int(found[1]) > 80  # one in five by chance
-
-
-def test_page():
-    for framework in ("torch", "jax", "optax"):
-        pytest.importorskip(framework)
-    flags = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
-    result = doctest.testfile(str(ROOT / "docs" / "pytorch-and-jax.md"), module_relative=False, optionflags=flags)
-    assert result.attempted > 20
-    assert result.failed == 0
 
 
 LOADED = "import sys; print(sorted({{'torch', 'jax', 'tensorflow'}} & {{name.split('.')[0] for name in sys.modules}}))"

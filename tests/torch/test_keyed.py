@@ -1,7 +1,6 @@
 """Keyed embeddings in one process."""
 
 import copy
-import doctest
 import io
 import pickle
 
@@ -10,7 +9,6 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.core.system import growing
-from tests.resuming import ROOT
 
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
@@ -238,8 +236,3 @@ def test_replica_trains_like_the_model_and_its_rows_come_back():
         assert len(one.tags) == len(plain.tags)
         for is_training in True, False:
             assert_same(one.train(is_training)(IDS[:6]), plain.train(is_training)(IDS[:6]))
-
-
-def test_examples_print_what_the_page_says():
-    done = doctest.testfile(str(ROOT / "docs" / "keyed.md"), module_relative=False)
-    assert done.attempted > 15 and not done.failed

@@ -18,6 +18,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
+from tests.manual import block
 from tests.pool.support import living, shared_files
 from tests.support import TIMEOUT
 
@@ -469,8 +470,7 @@ def test_bits_depend_neither_on_the_workers_nor_on_their_deaths_nor_on_that_of_t
 
 
 def test_programs_of_the_page_train_and_resume(tmp_path, monkeypatch, capsys):
-    page = (Path(__file__).parents[2] / "docs" / "pool.md").read_text(encoding="utf-8")
-    training, save, load, with_numpy = re.findall(r"^```python\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
+    training, save, load, with_numpy = block("pool"), block("pool-save"), block("pool-load"), block("pool-numpy")
     monkeypatch.chdir(tmp_path)
     exec(training + save + "pool.step = 0\n" + load, names := {"__name__": "__main__"})
     exec(with_numpy, {"__name__": "__main__"})

@@ -12,7 +12,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.targets.ray.client.session import stamp_seen
-from tests.resuming import ROOT, program_of
+from tests.manual import ROOT, block
 from tests.support import TIMEOUT
 
 torch = pytest.importorskip("torch")
@@ -27,7 +27,7 @@ def test_program_on_the_page_trains_and_resumes(ray_cluster, ray_pool, tmp_path,
         if paths[1] == "checkpoint.pt" and torch.load(paths[1])["epoch"] == 3:
             raise KeyboardInterrupt
 
-    program = program_of("ray.md", tmp_path).read_text()
+    program = block("cluster")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(os, "replace", replace_and_die)
     with pytest.raises(KeyboardInterrupt):

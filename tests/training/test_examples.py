@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.resuming import program_of, steps_after_kill
+from tests.manual import block
+from tests.resuming import steps_after_kill
 from tests.support import STRICT_PYTHON
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "matrix_factorisation.py"
@@ -30,8 +31,7 @@ def test_matrix_factorisation_learns_the_same_on_any_number_of_workers():
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="servers need Linux")
 def test_example_of_the_documentation_does_what_it_says(tmp_path):
-    text = (EXAMPLE.parents[1] / "docs" / "training.md").read_text(encoding="utf-8")
-    code = re.search(r"^```python\n(.*?)^```", text, re.MULTILINE | re.DOTALL)[1]
+    code = block("backups")
     check = """
     guess = table @ params.export("item").T
     assert np.square(guess - np.indices(guess.shape).sum(0) % 2).mean() < 0.01  # it begins at 0.5
@@ -44,4 +44,5 @@ def test_example_of_the_documentation_does_what_it_says(tmp_path):
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="servers need Linux")
 def test_example_of_the_documentation_resumes_after_a_kill(tmp_path):
-    assert steps_after_kill(program_of("training.md", tmp_path), tmp_path, 120) == list(range(100, 200))
+    (tmp_path / "program.py").write_text(block("backups"))
+    assert steps_after_kill("program.py", tmp_path, 120) == list(range(100, 200))

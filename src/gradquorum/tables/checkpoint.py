@@ -1,6 +1,6 @@
 """The files of a checkpoint of parameters: rows with their optimizer's state, and a manifest that lists them.
 
-Each shard writes and reads its own rows. ``docs/parameters.md`` has the format, and `folder.py` the order of a save.
+Each shard writes and reads its own rows. ``docs/formats.md`` has the format, and `folder.py` the order of a save.
 """
 
 from __future__ import annotations

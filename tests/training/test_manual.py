@@ -1,0 +1,80 @@
+"""The pieces of programs on the pages about backup workers and servers, each with the rest of a program around it."""
+
+import contextlib
+import sys
+import tempfile
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+
+import gradquorum as gq
+from tests.manual import block
+from tests.support import TIMEOUT
+
+needs_server = pytest.mark.skipif(sys.platform != "linux", reason="servers need Linux")
+
+
+def test_workers_that_have_left_are_started_again():
+    group = gq.AccumulatorGroup({"bias": gq.DenseSpec("float32", (1,))}, expected_workers=4, max_per_worker=1)
+    started = []
+
+    def work(index, last_step):
+        with sync.worker(index) as worker:
+            for step in worker:
+                if step == last_step:
+                    break
+                worker.apply({"bias": [1.0]})
+
+    def start_again(numbers):
+        started.extend(numbers)
+        works.extend(threads.submit(work, index, None) for index in numbers)
+
+    with ThreadPoolExecutor(5) as threads, gq.SyncReplicas(group, 4, num_workers=4, update=lambda _: None) as sync:
+        group.set_global_step(1990)
+        works = [threads.submit(work, index, 1995 if index == 2 else None) for index in range(4)]
+        exec(block("backups-restart"), {"gq": gq, "group": group, "sync": sync, "start_again": start_again})
+        assert (group.global_step, started) == (2000, [2])
+    assert [one.result(TIMEOUT) for one in works] == [None] * 5
+
+
+@needs_server
+def test_old_round_is_ended_if_there_is_one():
+    with gq.Server() as server:
+        names = {"gq": gq, "contextlib": contextlib, "address": server.address}
+        exec(block("backups-end-old-round"), names)
+        old = gq.SparseConditionalAccumulator("float32", shared_name="model", target=server.address)
+        exec(block("backups-end-old-round"), names)
+        with pytest.raises(gq.ClosedError):
+            old.apply_grad([0], [[1.0]])
+
+
+@needs_server
+@pytest.mark.slow
+def test_chief_and_workers_train_a_shared_table_on_a_server():
+    has_table = threading.Event()
+
+    def work(name):
+        names = {"name": name, "next_ids": lambda: [3, 5], "gradient_of": lambda rows: rows - 1}
+        exec(client, names)
+        attached.wait(TIMEOUT)
+        assert has_table.wait(TIMEOUT)
+        exec(block("server-worker"), names | {"table": chief["table"]})
+
+    def train(prompt):
+        with ThreadPoolExecutor(3) as threads:
+            exec(client, chief)
+            works = [threads.submit(work, name) for name in "abc"]
+            attached.wait(TIMEOUT)
+            making, training = block("server-chief").split("\n", 1)
+            exec(making, chief)
+            has_table.set()
+            exec(training, chief)
+        assert [one.result() for one in works] == [None] * 3
+
+    chief, attached = {}, threading.Barrier(4)
+    with tempfile.TemporaryDirectory() as folder:  # short, as the path of a socket must be
+        server, client = (code.replace("/tmp/my-run", folder) for code in (block("server"), block("server-client")))
+        exec(server, {"input": train})
+    np.testing.assert_allclose(chief["table"][[3, 4, 5], 0], [1 - 0.9**100, 0, 1 - 0.9**100], rtol=1e-5)
