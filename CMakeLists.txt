@@ -105,7 +105,7 @@ if(GRADQUORUM_PYTHON)
     list(APPEND module_options NOSTRIP)
   endif()
   nanobind_add_module(_native ${module_options} ${bind_sources})
-  target_link_libraries(_native PRIVATE gradquorum_core)
+  target_link_libraries(_native PRIVATE gradquorum_core ${CMAKE_DL_LIBS})
   install(TARGETS _native LIBRARY DESTINATION gradquorum)
 
   # The module contains parts of nanobind and, with it, of robin-map; their licences ask for their text beside it.

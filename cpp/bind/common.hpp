@@ -189,5 +189,5 @@ void find_numpy();                  ///< Before anything is called: its type of 
 void bind_tensors(nb::module_& m);  ///< TensorMemory, coo_memory.
 void bind_sparse(nb::module_& m);  ///< SparseReducer, SparseBlock.
 void bind_dense(nb::module_& m);   ///< DenseReducer, DenseBlock.
-void bind_table(nb::module_& m);   ///< update_rows, gather_rows, and those of keyed tables.
+void bind_table(nb::module_& m);   ///< update_rows, gather_rows, and those of bags and keyed tables.
 void bind_memory(nb::module_& m);  ///< trim_memory, memory_stats, set_memory_cap.

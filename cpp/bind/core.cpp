@@ -1,6 +1,8 @@
 /// The module gradquorum._native: a list of what each file binds.
 #include "common.hpp"
 
+#include <dlfcn.h>
+
 #include <cstring>
 
 #include "gradquorum/sketch.hpp"
@@ -19,6 +21,22 @@ void make_shared_state() {
   gq::MemoryPool::instance();
   gq::InstructionSet::wide();
   gq::ThreadPool::spare(1);  // No thread is started.
+}
+
+/// Finds the OpenMP runtime that the process has loaded for all to see, as PyTorch does. Any has GCC's entry point.
+bool adopt_openmp() {
+  gq::OpenMpTeam::Runtime runtime{};
+  const auto find = [](auto& function, const char* name) {
+    function = reinterpret_cast<std::remove_reference_t<decltype(function)>>(dlsym(RTLD_DEFAULT, name));
+    return function != nullptr;
+  };
+  static bool adopted = false;  // Guarded by: the GIL
+  if (!adopted && find(runtime.parallel, "GOMP_parallel") && find(runtime.max_threads, "omp_get_max_threads") &&
+      find(runtime.thread_number, "omp_get_thread_num") && find(runtime.pause, "omp_pause_resource_all")) {
+    gq::OpenMpTeam::adopt(runtime);
+    adopted = true;
+  }
+  return adopted;
 }
 
 void bind_memory(nb::module_& m) {
@@ -59,6 +77,10 @@ NB_MODULE(_native, m) {
   m.def("enter_float_modes", &gq::FloatModes::enter,
         "Have this thread keep subnormal numbers, whatever another library has set; return what that was.");
   m.def("leave_float_modes", &gq::FloatModes::leave, nb::arg("before"), "Set what `enter_float_modes` has returned.");
+  m.def("adopt_openmp", &adopt_openmp,
+        "Have the main thread's work run on OpenMP's threads while they spin; return whether there is such a runtime.");
+  m.def("end_openmp_team", &gq::OpenMpTeam::end, "End OpenMP's threads if our work has run on them. For before a fork.");
+  m.def("_allow_openmp", &gq::OpenMpTeam::allow, nb::arg("allowed"), "For benchmarks: forbid, or allow again, OpenMP's threads.");
   salt_hashes();
   make_shared_state();
   m.doc() = "The native engine of gradquorum: arithmetic on gradients, and nothing else.";

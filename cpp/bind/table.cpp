@@ -4,6 +4,7 @@
 #include <optional>
 
 #include "common.hpp"
+#include "gradquorum/bags.hpp"
 #include "gradquorum/keyed.hpp"
 #include "gradquorum/table.hpp"
 
@@ -92,6 +93,39 @@ nb::object gather_rows(nb::handle rows, nb::handle indices, std::size_t num_thre
 /// The elements of a held array of int64.
 const std::int64_t* ints(const ArrayIn& array) { return static_cast<const std::int64_t*>(array.data()); }
 
+nb::tuple group_ids(nb::handle indices) {
+  const ArrayIn ids = ids_arg(indices);
+  gq::IdGroups groups;
+  {
+    const UnlockedFor unlocked(ids.num_bytes());
+    groups = gq::group_ids(ints(ids), ids.dim(0));
+  }
+  const auto array = [](gq::Buffer& buffer) {
+    const std::size_t size = buffer.size() / sizeof(std::int64_t);
+    return array_on(std::move(buffer), gq::DType::i64, false, size);
+  };
+  return nb::make_tuple(array(groups.distinct), array(groups.places), array(groups.order), array(groups.bounds));
+}
+
+nb::object sum_bags(nb::handle rows, nb::handle indices, nb::handle bag_bounds, nb::handle factors, std::size_t num_threads) {
+  const TableIn table(rows);
+  const ArrayIn ids = ids_arg(indices), bounds = ids_arg(bag_bounds);
+  const ArrayIn weights = factors.is_none() ? ArrayIn() : array_arg("weights", factors, table.type);
+  if (bounds.dim(0) == 0) throw nb::value_error("bounds: expected one more than there are bags");
+  if (!factors.is_none() && (weights.ndim() != 1 || weights.dim(0) != ids.dim(0)))
+    throw nb::value_error("weights: expected one for each id");
+  const gq::BagsTask task{table.type,     table.array.data(), table.array.dim(0), table.array.dim(1), ints(ids),
+                          weights.data(), ids.dim(0),         ints(bounds),       bounds.dim(0) - 1};
+  gq::Buffer out;
+  {
+    const UnlockedFor unlocked(gq::checked_mul(task.num_ids + task.num_bags, task.width * gq::item_bytes(task.type)));
+    out = gq::sum_bags(task, num_threads);
+  }
+  Dims shape(task.num_bags);
+  shape.push_back(task.width);
+  return array_on(std::move(out), table.type, false, shape);
+}
+
 nb::tuple find_keys(nb::handle cells, std::uint64_t salt, nb::handle entries, nb::handle indices, std::int64_t oldest) {
   const ArrayIn words = ids_arg(cells), table = array_arg("entries", entries, gq::DType::i64), ids = ids_arg(indices);
   if (table.ndim() != 2 || table.dim(1) != 3) throw nb::value_error("entries: expected three columns");
@@ -137,6 +171,10 @@ void bind_table(nb::module_& m) {
         nb::arg("num_threads"), "Step the rows of the ids, or with None all rows, and their state, in place.");
   m.def("gather_rows", &gather_rows, nb::arg("table"), nb::arg("indices"), nb::arg("num_threads"),
         "Return a copy of the rows of the ids.");
+  m.def("group_ids", &group_ids, nb::arg("indices"),
+        "Return the distinct ids, the place of each id among them, the order that sorts the ids, and the bounds of its runs.");
+  m.def("sum_bags", &sum_bags, nb::arg("table"), nb::arg("indices"), nb::arg("bounds"), nb::arg("weights").none(),
+        nb::arg("num_threads"), "Return for each bag the sum of the rows of its ids.");
   m.def("find_keys", &find_keys, nb::arg("cells"), nb::arg("salt"), nb::arg("entries"), nb::arg("indices"), nb::arg("oldest"),
         "Return the entry and the place of each id in the index of a keyed table.");
   m.def("add_keys", &add_keys, nb::arg("cells"), nb::arg("salt"), nb::arg("indices"), nb::arg("numbers"),

@@ -10,6 +10,7 @@
 #include <vector>
 
 #include "check.hpp"
+#include "gradquorum/bags.hpp"
 #include "gradquorum/dense.hpp"
 #include "gradquorum/keyed.hpp"
 #include "gradquorum/log.hpp"
@@ -162,6 +163,21 @@ std::function<void()> updating(std::shared_ptr<Work> work, gq::Rule rule, bool l
   };
 }
 
+/// Sums the rows of each gradient's ids into bags of ten, or only groups the ids.
+std::function<void()> bagging(std::shared_ptr<Work> work, bool groups) {
+  const std::size_t num_rows = Shape{}.space;
+  const std::vector<float> rows(num_rows * work->width, 1.0f);
+  std::vector<std::int64_t> bounds;
+  for (std::size_t i = 0; i <= work->ids[0].size(); i += 10) bounds.push_back(static_cast<std::int64_t>(i));
+  return [=] {
+    for (const std::vector<std::int64_t>& ids : work->ids) {
+      const gq::BagsTask task{gq::DType::f32, rows.data(), num_rows,      work->width,      ids.data(),
+                              nullptr,        ids.size(),  bounds.data(), bounds.size() - 1};
+      CHECK((groups ? gq::group_ids(ids.data(), ids.size()).size : gq::sum_bags(task, 1).size()) != 0);
+    }
+  };
+}
+
 /// Runs a case twice: memory and statics are there when it is measured.
 void run(const std::string& name, const std::function<void()>& work) {
   work();
@@ -192,6 +208,9 @@ void run_all(gq::DType type, const std::string& suffix) {
   run("row-wise Adagrad, " + suffix, updating(ascending, gq::Rule::rowwise_adagrad));
   run("Adam, " + suffix, updating(ascending, gq::Rule::adam));
   run("lookup, " + suffix, updating(ascending, gq::Rule::sgd, true));
+  run("Adagrad with repeats, " + suffix, updating(raw, gq::Rule::adagrad));
+  run("grouping ids, " + suffix, bagging(raw, true));
+  run("summing bags, " + suffix, bagging(raw, false));
 }
 
 /// The kernels of keyed tables: an index three quarters full, in which half of the ids are looked for in vain.

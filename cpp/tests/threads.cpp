@@ -194,6 +194,40 @@ void test_jobs_that_wake_nobody_are_done_all_the_same() {
   CHECK(WIFEXITED(status) && WEXITSTATUS(status) == 0);
 }
 
+/// A stand-in for OpenMP that ThreadSanitizer can follow. Its threads end with each job, so they are never seen asleep.
+thread_local int number_in_team = 0;
+int num_team_jobs = 0;
+
+void run_team(void (*call)(void*), void* data, unsigned, unsigned) {
+  ++num_team_jobs;
+  const auto join = [=](int number) {
+    number_in_team = number;
+    call(data);
+  };
+  std::thread second(join, 1), third(join, 2);
+  call(data);
+  second.join();
+  third.join();
+}
+
+void test_jobs_on_a_team_of_openmp() {
+  gq::OpenMpTeam::adopt({run_team, [] { return 3; }, [] { return number_in_team; }, [](int) { return 0; }});
+  std::atomic<int> done{0};
+  auto count = [&](std::size_t) { ++done; };
+  std::thread([&] { gq::ThreadPool::run(3, 100, count); }).join();
+  gq::ThreadPool::run(1, 100, count);
+  gq::ThreadPool::run(7, 100, count);  // Too many for it.
+  gq::ThreadPool::run(gq::idle_threads, 100, count);
+  CHECK(done == 400 && num_team_jobs == 0);
+  gq::ThreadPool::run(2, 100, [&](std::size_t) {
+    CHECK(number_in_team < 2);
+    gq::ThreadPool::run(2, 2, count);
+  });
+  CHECK(done == 600 && num_team_jobs == 1);
+  test_each_piece_runs_once_whatever_the_number_of_threads();
+  test_exceptions_reach_the_caller();
+}
+
 }  // namespace
 
 int main() {
@@ -205,6 +239,9 @@ int main() {
   test_round();
 #if !defined(__SANITIZE_THREAD__)  // Which cannot follow a process with threads through a fork.
   test_fork();
+#endif
+#if defined(__linux__)
+  test_jobs_on_a_team_of_openmp();
 #endif
   std::puts("threads: good");
 }

@@ -17,6 +17,14 @@ def enter_float_modes() -> int:
 def leave_float_modes(before: int) -> None:
     """Set what `enter_float_modes` has returned."""
 
+def adopt_openmp() -> bool:
+    """
+    Have the main thread's work run on OpenMP's threads while they spin; return whether there is such a runtime.
+    """
+
+def end_openmp_team() -> None:
+    """End OpenMP's threads if our work has run on them. For before a fork."""
+
 class TensorMemory:
     """The memory of a framework's tensor, by the buffer protocol."""
 
@@ -138,6 +146,14 @@ def update_rows(rule: str, lr: float, eps: float, keep: float, rate1: float, rat
 
 def gather_rows(table: object, indices: object, num_threads: int) -> object:
     """Return a copy of the rows of the ids."""
+
+def group_ids(indices: object) -> tuple:
+    """
+    Return the distinct ids, the place of each id among them, the order that sorts the ids, and the bounds of its runs.
+    """
+
+def sum_bags(table: object, indices: object, bounds: object, weights: object | None, num_threads: int) -> object:
+    """Return for each bag the sum of the rows of its ids."""
 
 def find_keys(cells: object, salt: int, entries: object, indices: object, oldest: int) -> tuple:
     """

@@ -264,3 +264,19 @@ def keyed(fuzz, rng):
     fuzz.inside(_native.draw_uniform, salt, low, span, wanted, got, slots)
     REFERENCE.draw_uniform(salt, low, span, wanted, want, slots)
     check(same_bits(got, want), "draw_uniform: got, want", got, want)
+
+
+def bags(fuzz, rng):
+    """Ids grouped and rows summed, with right arguments and with spoilt ones."""
+    dtype, num_rows, count = pick(rng, [np.float32, np.float64]), int(rng.integers(1, 50)), int(rng.integers(200))
+    table, ids = numbers(rng, np.dtype(dtype), (num_rows, int(rng.integers(90)))), rng.integers(num_rows, size=count)
+    bounds = np.sort([0, *rng.integers(count + 1, size=rng.integers(20)), count])
+    arguments = [table, ids, bounds, None if one_in(rng, 2) else numbers(rng, np.dtype(dtype), (count,)), 2]
+    got, error = fuzz.inside(_native.sum_bags, *arguments)
+    check(error is None and same_bits(got, REFERENCE.sum_bags(*arguments)), "sum_bags", got, error)
+    fuzz.inside(_native.sum_bags, *spoil(rng, arguments))
+
+    ids = ids * pick(rng, [1, -1, 2**40 + 1, 2**63 - 1])
+    got, error = fuzz.inside(_native.group_ids, ids)
+    check(error is None and all(map(np.array_equal, got, REFERENCE.group_ids(ids))), "group_ids", got, error)
+    fuzz.inside(_native.group_ids, *spoil(rng, [ids]))

@@ -6,6 +6,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <memory>
+#include <optional>
 
 #include "gradquorum/copy.hpp"
 #include "gradquorum/dispatch.hpp"
@@ -56,21 +57,17 @@ struct Gradient {
 };
 
 /// Sums groups of rows into `out`, spread over threads; true unless `check` finds infinities or NaN.
-inline bool sum_groups(const Spec& spec, const Ordered& order, std::size_t distinct, std::size_t width, DType type,
-                       unsigned char* out, bool check) {
+inline bool sum_groups(const Spec& spec, const GroupedRows& grouped, std::size_t width, DType type, unsigned char* out,
+                       bool check) {
+  const std::size_t distinct = grouped.size();
   const std::size_t row_bytes = width * item_bytes(type);
   const std::size_t groups = std::max<std::size_t>(1, short_piece_bytes / (row_bytes + 1));
-  const std::size_t total = order.ends[distinct - 1];
+  const std::size_t total = grouped.order().ends[distinct - 1];
   std::atomic<bool> finite{true};
   const bool spread = distinct * row_bytes >= spread_bytes;
   ThreadPool::run(spread ? spec.num_threads : 1, (distinct + groups - 1) / groups, [&](std::size_t i) {
     const std::size_t begin = i * groups;
-    RowsTask task;
-    task.num_groups = std::min(groups, distinct - begin);
-    task.skipped = begin == 0 ? 0 : order.ends[begin - 1];
-    task.ends = order.ends + begin;
-    task.rows = order.rows + task.skipped;
-    task.num_rows = total - task.skipped;
+    RowsTask task = grouped.task(begin, std::min(groups, distinct - begin));
     task.width = width;
     task.stream = !check && row_bytes % 32 == 0 && total * row_bytes >= stream_bytes;
     task.out = out + begin * row_bytes;
@@ -85,35 +82,20 @@ inline bool sum_groups(const Spec& spec, const Ordered& order, std::size_t disti
 
 /// Fills in ids and values of a gradient whose ids are not in order.
 inline void order_block(const Spec& spec, const Gradient& gradient, Buffer ids, Block& block) {
-  Span span;
-  span.ids = ids.as<std::int64_t>();
-  span.count = gradient.num_rows;
-  span.row = reinterpret_cast<RowAddress>(gradient.values);
-  span.stride = gradient.width * item_bytes(spec.storage);
-  SpanList list;
-  list.spans = &span;
-  list.size = 1;
-  list.num_rows = gradient.num_rows;
-  list.ascending = false;
-  const Buffer places(checked_mul(gradient.num_rows, sizeof(RowAddress) + sizeof(std::uint32_t)));
-  Buffer sorted(checked_mul(gradient.num_rows, sizeof(std::int64_t)));
-  Ordered order;
-  order.ids = sorted.as<std::int64_t>();
-  order.rows = places.as<RowAddress>();
-  order.ends = reinterpret_cast<std::uint32_t*>(order.rows + gradient.num_rows);
-  fetch_during(spec, gradient.values, span.count * span.stride, [&] {
-    GRADQUORUM_DISPATCH(min_max_ids(span.ids, span.count, list.low, list.high));
-    block.num_rows = order_range(list, order);
+  const std::size_t stride = gradient.width * item_bytes(spec.storage);
+  std::optional<GroupedRows> grouped;
+  fetch_during(spec, gradient.values, gradient.num_rows * stride, [&] {
+    grouped.emplace(ids.as<std::int64_t>(), gradient.num_rows, reinterpret_cast<RowAddress>(gradient.values), stride);
+    block.num_rows = grouped->size();
     block.ids = Buffer(block.num_rows * sizeof(std::int64_t));
-    std::memcpy(block.ids.bytes(), order.ids, block.ids.size());
-    block.sketch = IdSketch::for_block(order.ids, block.num_rows);
+    std::memcpy(block.ids.bytes(), grouped->order().ids, block.ids.size());
+    block.sketch = IdSketch::for_block(grouped->order().ids, block.num_rows);
   });
   const std::size_t distinct = block.num_rows;
   block.dtype = distinct == gradient.num_rows ? spec.storage : spec.accumulate;
   block.owned = Buffer(checked_mul(checked_mul(distinct, gradient.width), item_bytes(block.dtype)));
   block.values = block.owned.bytes();
-  block.finite =
-      sum_groups(spec, order, distinct, gradient.width, block.dtype, block.owned.bytes(), gradient.check_finite);
+  block.finite = sum_groups(spec, *grouped, gradient.width, block.dtype, block.owned.bytes(), gradient.check_finite);
 }
 
 /// Puts a gradient in order and copies it, or keeps lent values. Throws std::bad_alloc; then nothing has changed.

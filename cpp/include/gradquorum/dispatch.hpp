@@ -28,6 +28,7 @@
 #include "gradquorum/kernels_rows.hpp"
 #include "gradquorum/kernels_thin.hpp"
 #include "gradquorum/kernels_update.hpp"
+#include "gradquorum/kernels_bags.hpp"  // Uses those above.
 #undef GRADQUORUM_ISA
 #undef GRADQUORUM_TARGET
 #undef GRADQUORUM_VECTOR
@@ -41,6 +42,7 @@
 #include "gradquorum/kernels_rows.hpp"
 #include "gradquorum/kernels_thin.hpp"
 #include "gradquorum/kernels_update.hpp"
+#include "gradquorum/kernels_bags.hpp"  // Uses those above.
 #undef GRADQUORUM_ISA
 #undef GRADQUORUM_TARGET
 #undef GRADQUORUM_VECTOR

@@ -291,4 +291,40 @@ inline std::size_t order_range(const SpanList& list, const Ordered& out) {
   return is_dense(list) ? order_dense(list, out) : order_sparse(list, out);
 }
 
+/// The rows of one gradient in order, with the memory for that.
+class GroupedRows {
+ public:
+  /// Orders `count` rows, `stride` apart from `first` on, by ids that nobody changes. Throws std::bad_alloc.
+  GroupedRows(const std::int64_t* ids, std::size_t count, RowAddress first, std::size_t stride)
+      : memory_(checked_mul(count, sizeof(std::int64_t) + sizeof(RowAddress) + sizeof(std::uint32_t))) {
+    if (count == 0) return;
+    order_.ids = memory_.as<std::int64_t>();
+    order_.rows = reinterpret_cast<RowAddress*>(order_.ids + count);
+    order_.ends = reinterpret_cast<std::uint32_t*>(order_.rows + count);
+    const Span span{ids, count, first, stride};
+    SpanList list{&span, 1, count, false};
+    GRADQUORUM_DISPATCH(min_max_ids(ids, count, list.low, list.high));
+    size_ = order_range(list, order_);
+  }
+
+  std::size_t size() const { return size_; }       ///< Number of distinct ids.
+  const Ordered& order() const { return order_; }  ///< Ids, rows and ends.
+
+  /// What it takes to add up the rows of `count` distinct ids from `begin` on, but for their width and destination.
+  RowsTask task(std::size_t begin, std::size_t count) const {
+    RowsTask task;
+    task.num_groups = count;
+    task.skipped = begin == 0 ? 0 : order_.ends[begin - 1];
+    task.ends = order_.ends + begin;
+    task.rows = order_.rows + task.skipped;
+    task.num_rows = order_.ends[size_ - 1] - task.skipped;
+    return task;
+  }
+
+ private:
+  Buffer memory_;         ///< What order_ points into.
+  Ordered order_;         ///< Without weights and counts.
+  std::size_t size_ = 0;  ///< Distinct ids.
+};
+
 }  // namespace gradquorum

@@ -4,10 +4,10 @@
 #include <algorithm>
 #include <cstddef>
 #include <cstdint>
-#include <memory>
 #include <stdexcept>
 
-#include "gradquorum/block.hpp"
+#include "gradquorum/copy.hpp"
+#include "gradquorum/sort.hpp"
 
 namespace gradquorum {
 
@@ -29,6 +29,32 @@ inline void check_in_table(std::int64_t low, std::int64_t high, std::size_t num_
   if (low < 0 || static_cast<std::uint64_t>(high) >= num_rows) throw std::out_of_range("an id is outside the table");
 }
 
+/// A copy of ids, which is checked and used in place of what others may write.
+class OwnIds {
+ public:
+  /// Throws std::bad_alloc.
+  OwnIds(const std::int64_t* ids, std::size_t count)
+      : memory_(checked_mul(count, sizeof(std::int64_t))),
+        count_(count),
+        ascend_(GRADQUORUM_DISPATCH(copy_ids(ids, count, memory_.as<std::int64_t>()))) {}
+
+  const std::int64_t* data() const { return memory_.as<std::int64_t>(); }  ///< The first one.
+  bool ascend() const { return ascend_; }                                  ///< They do, without repeats.
+
+  /// Throws std::out_of_range unless all are rows of a table.
+  void check_in_table(std::size_t num_rows) const {
+    if (count_ == 0) return;
+    std::int64_t low = data()[0], high = data()[count_ - 1];
+    if (!ascend_) GRADQUORUM_DISPATCH(min_max_ids(data(), count_, low, high));
+    gradquorum::check_in_table(low, high, num_rows);
+  }
+
+ private:
+  const Buffer memory_;      ///< int64 [count_].
+  const std::size_t count_;  ///< Number of ids.
+  const bool ascend_;        ///< See ascend().
+};
+
 template <class T>
 void update_piece(const Update& update, const UpdateTask& task) {
   switch (update.rule) {
@@ -39,51 +65,55 @@ void update_piece(const Update& update, const UpdateTask& task) {
   }
 }
 
+/// Steps a table by rows whose ids are in any order. The sums of repeats are made a few at a time, and used at once:
+/// they never leave the first-level cache.
+template <class T>
+void update_unordered(const Update& update, const Table& table, const GroupedRows& grouped, std::size_t num_threads) {
+  constexpr std::size_t few_bytes = threshold(1 << 14);
+  const std::size_t row_bytes = table.width * sizeof(T), few = std::max<std::size_t>(1, few_bytes / row_bytes);
+  const Buffer long_rows(row_bytes > few_bytes ? grouped.size() * row_bytes : 0);  // Now: later nothing may fail.
+  for_pieces_of_rows(num_threads, grouped.size(), row_bytes, [&](std::size_t begin, std::size_t end) {
+    alignas(64) T sums[few_bytes / sizeof(T)];
+    for (; begin < end; begin += few) {
+      RowsTask task = grouped.task(begin, std::min(few, end - begin));
+      task.width = table.width;
+      task.out = row_bytes > few_bytes ? long_rows.bytes() + begin * row_bytes : reinterpret_cast<unsigned char*>(sums);
+      GRADQUORUM_DISPATCH(sum_rows<T, T, T, false>(task));
+      update_piece<T>(update, UpdateTask{table, grouped.order().ids + begin, task.out, 0, task.num_groups});
+    }
+  });
+}
+
 /// Steps the rows of a table that a gradient touches, and their state, in place.
 ///
 /// `values` is [num_rows, table.width] of the table's type. `ids` may be in any order, and repeats are summed first;
 /// null stands for all rows. Throws std::out_of_range or std::bad_alloc; then nothing has changed.
 inline void update_table(const Update& update, const Table& table, const std::int64_t* ids, const void* values,
                          std::size_t num_rows, std::size_t num_threads) {
-  UpdateTask task{table, nullptr, values, 0, 0};
-  Block block;  // Its ids are a copy, and distinct: nobody changes them after the check, and no two threads share a row.
-  if (ids != nullptr && num_rows != 0) {
-    Gradient gradient;
-    gradient.ids = ids;
-    gradient.values = static_cast<const unsigned char*>(values);
-    gradient.num_rows = num_rows;
-    gradient.width = table.width;
-    gradient.lender = std::shared_ptr<const void>(std::shared_ptr<const void>(), &table);  // The caller keeps them alive.
-    block = make_block(Spec{table.type, table.type, Reduction::sum, num_threads}, gradient);
-    num_rows = block.num_rows;
-    task.ids = block.ids.as<std::int64_t>();
-    task.values = block.values;
-    check_in_table(task.ids[0], task.ids[num_rows - 1], table.num_rows);
+  const OwnIds own(ids, ids != nullptr ? num_rows : 0);
+  own.check_in_table(table.num_rows);
+  const std::size_t row_bytes = table.width * item_bytes(table.type);
+  const bool floats = table.type == DType::f32;
+  if (row_bytes == 0) return;
+  if (!own.ascend()) {  // No two threads may share a row.
+    const GroupedRows grouped(own.data(), num_rows, reinterpret_cast<RowAddress>(values), row_bytes);
+    return (floats ? update_unordered<float> : update_unordered<double>)(update, table, grouped, num_threads);
   }
-  if (table.width == 0) return;
-  for_pieces_of_rows(num_threads, num_rows, table.width * item_bytes(table.type), [&](std::size_t begin, std::size_t end) {
-    UpdateTask piece = task;
-    piece.begin = begin;
-    piece.end = end;
-    table.type == DType::f32 ? update_piece<float>(update, piece) : update_piece<double>(update, piece);
+  for_pieces_of_rows(num_threads, num_rows, row_bytes, [&](std::size_t begin, std::size_t end) {
+    const UpdateTask task{table, own.data(), values, begin, end};
+    floats ? update_piece<float>(update, task) : update_piece<double>(update, task);
   });
 }
 
 /// Returns the rows of `count` ids, in their order. Throws std::out_of_range or std::bad_alloc.
 inline Buffer gather_table(const void* rows, std::size_t num_rows, std::size_t row_bytes, const std::int64_t* ids,
                            std::size_t count, std::size_t num_threads) {
+  const OwnIds own(ids, count);
+  own.check_in_table(num_rows);
   Buffer out(checked_mul(count, row_bytes));
-  if (count == 0) return out;
-  const Buffer copy(checked_mul(count, sizeof(std::int64_t)));  // Checked and used in place of what others may write.
-  std::int64_t* const own = copy.as<std::int64_t>();
-  std::int64_t low = 0;
-  std::int64_t high = 0;
-  GRADQUORUM_DISPATCH(copy_ids(ids, count, own));
-  GRADQUORUM_DISPATCH(min_max_ids(own, count, low, high));
-  check_in_table(low, high, num_rows);
-  if (row_bytes == 0) return out;
+  if (out.size() == 0) return out;
   for_pieces_of_rows(num_threads, count, row_bytes, [&](std::size_t begin, std::size_t end) {
-    GRADQUORUM_DISPATCH(gather_rows(static_cast<const unsigned char*>(rows), row_bytes, own + begin, end - begin,
+    GRADQUORUM_DISPATCH(gather_rows(static_cast<const unsigned char*>(rows), row_bytes, own.data() + begin, end - begin,
                                     out.bytes() + begin * row_bytes));
   });
   return out;

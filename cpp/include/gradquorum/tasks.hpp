@@ -91,6 +91,19 @@ struct UpdateTask {
   std::size_t end = 0;                ///< Behind its last.
 };
 
+/// Rows to be summed into bags.
+struct BagsTask {
+  DType type = DType::f32;               ///< f32 or f64, of rows and weights.
+  const void* rows = nullptr;            ///< [num_rows, width].
+  std::size_t num_rows = 0;              ///< Number of rows.
+  std::size_t width = 0;                 ///< Elements per row.
+  const std::int64_t* ids = nullptr;     ///< [num_ids]: the rows of all bags, bag after bag.
+  const void* weights = nullptr;         ///< [num_ids]: what each is multiplied by; or null.
+  std::size_t num_ids = 0;               ///< Number of ids.
+  const std::int64_t* bounds = nullptr;  ///< [num_bags + 1]: where each bag begins among the ids, and the last one ends.
+  std::size_t num_bags = 0;              ///< Number of bags.
+};
+
 /// How many rows of a table are asked for ahead of their use: about as many cache lines as a core has on their way.
 constexpr std::size_t rows_ahead(std::size_t row_bytes) { return 2 + 2048 / (row_bytes + 64); }
 

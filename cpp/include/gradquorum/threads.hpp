@@ -27,6 +27,8 @@
 #include <immintrin.h>
 #endif
 
+#include "gradquorum/openmp.hpp"
+
 namespace gradquorum {
 
 /// Nearest even, subnormals kept, for the lifetime of the object: another library of the process
@@ -109,7 +111,10 @@ void spin_until(Done&& done) {
   }
 }
 
-/// Runs the pieces of jobs on the callers' threads and on helpers started on demand.
+/// As a number of threads: the caller's, and those of OpenMP while they spin. That takes no core from anybody.
+inline constexpr std::size_t idle_threads = 0;
+
+/// Runs the pieces of jobs on the callers' threads and on helpers started on demand, or on OpenMP's while they spin.
 class ThreadPool {
  public:
   /// Calls task(i) once for each i < count, on at most `num_threads` threads, the caller's among them.
@@ -125,13 +130,16 @@ class ThreadPool {
     }
     ThreadPool& pool = current();
     const Working working(pool.working_);
+    std::size_t team = num_threads == 1 ? 0 : OpenMpTeam::available(wake && num_threads != idle_threads);
+    if (2 * team < num_threads) team = 0;  // It has a thread for each core unless it was told to have fewer.
+    if (num_threads == idle_threads) num_threads = team;
     if (num_threads <= 1) {
       for (std::size_t i = 0; i < count; ++i) task(i);
       return;
     }
     Job job(count, std::min(num_threads, count) - 1,
             [](void* self, std::size_t i) { (*static_cast<std::remove_reference_t<Task>*>(self))(i); }, &task);
-    pool.run(job, wake);
+    team != 0 ? pool.run_on_team(job) : pool.run(job, wake);
     if (job.error) std::rethrow_exception(job.error);
   }
 
@@ -223,6 +231,18 @@ class ThreadPool {
     }
     job.over.store(true, std::memory_order_relaxed);
     return error;
+  }
+
+  /// Has OpenMP's threads work on the job.
+  void run_on_team(Job& job) {
+    OpenMpTeam::run([this, &job](std::size_t number) {
+      if (number > job.helpers) return;
+      const FloatModes modes;
+      if (std::exception_ptr error = work(job, number)) {
+        const std::lock_guard<std::mutex> lock(mutex_);
+        if (!job.error) job.error = std::move(error);
+      }
+    });
   }
 
   /// Offers the job to the helpers, works on it, and waits for those that joined.

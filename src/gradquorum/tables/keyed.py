@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from gradquorum.core.engine.interface import AbstractEngine
+from gradquorum.core.engine.interface import IDLE_THREADS, AbstractEngine
 from gradquorum.core.engine.row_updates import RowUpdate
 from gradquorum.core.errors import ClosedError
 from gradquorum.core.system.growing import GrowingFile
@@ -114,7 +114,7 @@ class KeyedTable(AbstractTable):
     def _gather(self, places: Ints) -> NDArray[Any]:
         """Return the rows of places, and zeros for those that have none."""
         rows = self._columns()[0]
-        return self._engine.gather_rows(rows, np.clip(places, 0, len(rows) - 1), 1)
+        return self._engine.gather_rows(rows, np.clip(places, 0, len(rows) - 1), IDLE_THREADS)
 
     def __len__(self) -> int:
         return self._read(lambda: sum(int((one[3] > 0).sum()) for one in self._index.scan(self._oldest())))

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from gradquorum.core.engine.interface import AbstractEngine
+from gradquorum.core.engine.interface import IDLE_THREADS, AbstractEngine
 from gradquorum.core.engine.partition import ALIGNMENT
 from gradquorum.core.engine.row_updates import RowUpdate
 from gradquorum.tables.initializers import DRAWN_AT_ONCE, Initializer, Uniform, draw_into, key_of
@@ -124,8 +124,7 @@ class Table(AbstractTable):
     def lookup(self, ids: NDArray[np.int64] | None, draws_missing: bool = True) -> NDArray[Any]:
         if ids is None:
             return self._shaped.copy()
-        # On one thread: the other cores have workers of their own.
-        rows = self._engine.gather_rows(self._rows, self._slots.of(ids.ravel()), 1)
+        rows = self._engine.gather_rows(self._rows, self._slots.of(ids.ravel()), IDLE_THREADS)
         return rows.reshape(ids.shape + self._shaped.shape[1:])
 
     def assign(self, ids: NDArray[np.int64] | None, rows: NDArray[Any]) -> None:

@@ -35,6 +35,9 @@ coo_memory = _engines[engine_name].coo_memory
 coo_tensors = _engines[engine_name].coo_tensors
 """See `AbstractEngine.coo_tensors`."""
 
+share_openmp_threads = _engines[engine_name].share_openmp_threads
+"""See `AbstractEngine.share_openmp_threads`."""
+
 TENSOR_MEMORY: tuple[type, ...] = _engines[engine_name].tensor_memory
 """The types of what `coo_memory` returns."""
 

@@ -29,7 +29,10 @@ from gradquorum.core.engine.row_updates import RowUpdate
 
 if TYPE_CHECKING:
     from gradquorum.core.engine.partition import PackedRows
-    from gradquorum.core.engine.records import DenseParts, SparseParts
+    from gradquorum.core.engine.records import DenseParts, IdGroups, SparseParts
+
+IDLE_THREADS = 0
+"""As a number of threads: the caller's, and those of OpenMP while they spin. That takes no core from a worker."""
 
 
 class Block(Protocol):
@@ -266,7 +269,7 @@ class AbstractEngine(ABC):
             state: the rule's arrays, `[rows, width]`; `[rows, 1]` for a row-wise rule.
             indices: int64 `[n]` in any order; repeats are summed first. None for all rows.
             values: `[n, width]`.
-            num_threads: None for all cores. The bits do not depend on it.
+            num_threads: None for all cores, or `IDLE_THREADS`. The bits do not depend on it.
 
         Raises:
             IndexError: an id is outside the table. Nothing has changed.
@@ -278,6 +281,33 @@ class AbstractEngine(ABC):
         self, table: NDArray[Any], indices: NDArray[np.int64], num_threads: int | None = None
     ) -> NDArray[Any]:
         """Return a copy of a table's rows, `[n, width]`. Arguments and errors are those of `update_rows`."""
+
+    @abstractmethod
+    def group_ids(self, ids: NDArray[np.int64]) -> IdGroups:
+        """Group a contiguous vector of any ids by value."""
+
+    @abstractmethod
+    def sum_bags(
+        self,
+        table: NDArray[Any],
+        ids: NDArray[np.int64],
+        bounds: NDArray[np.int64],
+        weights: NDArray[Any] | None,
+        num_threads: int | None = None,
+    ) -> NDArray[Any]:
+        """Return each bag's sum of rows, `[bags, width]`: from zero, and in the order of its ids.
+
+        Args:
+            table: float32 or float64 `[rows, width]`. All arrays are contiguous.
+            ids: `[n]`, bag after bag.
+            bounds: `[bags + 1]`: where each bag begins among the ids, and where the last one ends.
+            weights: `[n]` in the table's dtype: what each id's row is multiplied by; or None.
+            num_threads: as for `update_rows`.
+
+        Raises:
+            IndexError: an id is outside the table.
+            ValueError: the bounds do not ascend from 0 to `n`.
+        """
 
     @abstractmethod
     def find_keys(
@@ -316,6 +346,9 @@ class AbstractEngine(ABC):
 
     def fence(self) -> None:  # noqa: B027
         """Keep this thread's reads and writes of shared memory in order. Without the native engine only x86 does."""
+
+    def share_openmp_threads(self) -> None:  # noqa: B027
+        """Run the main thread's work on the threads of an OpenMP runtime that is loaded by now, while those spin."""
 
     def trim_memory(self, from_bytes: int = 0) -> int:
         """Give the memory kept for reuse back to the system, in pieces from that size on; return how many bytes."""

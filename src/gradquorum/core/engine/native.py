@@ -16,14 +16,18 @@ from gradquorum._native import (
     SparseReducer,
     TensorMemory,
     add_keys,
+    adopt_openmp,
     coo_memory,
     coo_tensors,
     draw_uniform,
     end_calls,
+    end_openmp_team,
     fence,
     find_keys,
     gather_rows,
+    group_ids,
     split,
+    sum_bags,
     trim_memory,
     update_rows,
 )
@@ -36,12 +40,13 @@ from gradquorum.core.engine.interface import (
     PlainBlock,
 )
 from gradquorum.core.engine.partition import PackedRows
-from gradquorum.core.engine.records import DenseParts, ReducerSpec, SparseParts, as_plain
+from gradquorum.core.engine.records import DenseParts, IdGroups, ReducerSpec, SparseParts, as_plain
 from gradquorum.core.engine.row_updates import RowUpdate
 
 atexit.register(end_calls)
 
 _INT64 = np.dtype(np.int64)
+_PF_FORKNOEXEC = 0x40
 
 
 def _num_threads(asked: int | None) -> int:
@@ -51,6 +56,16 @@ def _num_threads(asked: int | None) -> int:
     if hasattr(os, "sched_getaffinity"):
         return len(os.sched_getaffinity(0))
     return os.cpu_count() or 1
+
+
+def _may_be_forked_child() -> bool:
+    """Tell whether this process was forked without starting a new program. OpenMP may hang in such a one."""
+    try:
+        with open("/proc/self/stat", "rb") as file:
+            flags = int(file.read().rpartition(b")")[2].split()[6])
+    except OSError:
+        return True
+    return bool(flags & _PF_FORKNOEXEC)
 
 
 class _NativeReducer:
@@ -233,6 +248,19 @@ class NativeEngine(AbstractEngine):
     ) -> NDArray[Any]:
         return cast("NDArray[Any]", gather_rows(table, indices, _num_threads(num_threads)))
 
+    def group_ids(self, ids: NDArray[np.int64]) -> IdGroups:
+        return IdGroups(*group_ids(ids))
+
+    def sum_bags(
+        self,
+        table: NDArray[Any],
+        ids: NDArray[np.int64],
+        bounds: NDArray[np.int64],
+        weights: NDArray[Any] | None,
+        num_threads: int | None = None,
+    ) -> NDArray[Any]:
+        return cast("NDArray[Any]", sum_bags(table, ids, bounds, weights, _num_threads(num_threads)))
+
     def find_keys(
         self, cells: NDArray[np.int64], salt: int, entries: NDArray[np.int64], ids: NDArray[np.int64], oldest: int
     ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
@@ -248,6 +276,10 @@ class NativeEngine(AbstractEngine):
 
     def fence(self) -> None:
         fence()
+
+    def share_openmp_threads(self) -> None:
+        if not _may_be_forked_child() and adopt_openmp():
+            os.register_at_fork(before=end_openmp_team)
 
     def trim_memory(self, from_bytes: int = 0) -> int:
         return trim_memory(from_bytes)

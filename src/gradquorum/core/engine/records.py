@@ -223,3 +223,23 @@ def _weight(arrays: Arrays, *, is_empty: bool) -> float:
     if not (weight > 0 or (weight == 0 and is_empty)):
         raise InvalidArgumentError(f"weight: expected a number above 0, or 0 for an empty block, got {weight}")
     return weight
+
+
+class IdGroups(NamedTuple):
+    """Some `n` ids, grouped by value. One sort serves a lookup, its forward pass and its backward pass."""
+
+    distinct: NDArray[np.int64]
+    """Ascending."""
+    places: NDArray[np.int64]
+    """`[n]`: where each id is in `distinct`."""
+    order: NDArray[np.int64]
+    """`[n]`: the permutation that sorts the ids, stably."""
+    bounds: NDArray[np.int64]
+    """Where each distinct id's run begins in `order`, and where the last one ends."""
+
+    def place_of(self, row: int | None) -> int | None:
+        """Return where an id is in `distinct`, if it is there."""
+        if row is None:
+            return None
+        place = int(self.distinct.searchsorted(row))
+        return place if place < len(self.distinct) and self.distinct[place] == row else None

@@ -17,7 +17,7 @@ from gradquorum.core.dtypes import convert, keeps_every_number, real_dtype
 from gradquorum.core.engine import keys
 from gradquorum.core.engine.interface import AbstractDenseReducer, AbstractEngine, AbstractSparseReducer, Block
 from gradquorum.core.engine.partition import split
-from gradquorum.core.engine.records import DenseParts, ReducerSpec, SparseParts
+from gradquorum.core.engine.records import DenseParts, IdGroups, ReducerSpec, SparseParts
 from gradquorum.core.engine.row_updates import RowUpdate, step_rows
 
 
@@ -244,6 +244,27 @@ class ReferenceEngine(AbstractEngine):
     ) -> NDArray[Any]:
         _check_in_table(indices, table)
         return table[indices]
+
+    def group_ids(self, ids: NDArray[np.int64]) -> IdGroups:
+        distinct, places, counts = np.unique(ids, return_inverse=True, return_counts=True)
+        return IdGroups(distinct, places, ids.argsort(kind="stable"), np.append(0, counts.cumsum()))
+
+    @keeps_every_number
+    def sum_bags(
+        self,
+        table: NDArray[Any],
+        ids: NDArray[np.int64],
+        bounds: NDArray[np.int64],
+        weights: NDArray[Any] | None,
+        num_threads: int | None = None,
+    ) -> NDArray[Any]:
+        _check_in_table(ids, table)
+        if not len(bounds) or bounds[0] != 0 or bounds[-1] != len(ids) or (bounds[1:] < bounds[:-1]).any():
+            raise ValueError("bounds: expected them to ascend from 0 to the number of ids")
+        rows = table[ids] if weights is None else table[ids] * weights[:, None]
+        sums = np.zeros((len(bounds) - 1, table.shape[1]), table.dtype)
+        np.add.at(sums, np.arange(len(sums)).repeat(np.diff(bounds)), rows)  # adds one after the other, in order
+        return sums
 
     def find_keys(
         self, cells: NDArray[np.int64], salt: int, entries: NDArray[np.int64], ids: NDArray[np.int64], oldest: int

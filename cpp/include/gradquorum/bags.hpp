@@ -1,0 +1,82 @@
+/// The way into and out of a table: grouping ids by value, and summing rows into bags.
+///
+/// The backward pass of a lookup is such a sum, too. Its bags are the distinct ids, and its rows those of the gradient.
+#pragma once
+
+#include <algorithm>
+#include <cstddef>
+#include <cstdint>
+#include <stdexcept>
+
+#include "gradquorum/table.hpp"
+
+namespace gradquorum {
+
+/// `count` ids, grouped by value. All arrays are int64.
+struct IdGroups {
+  std::size_t size = 0;  ///< Number of distinct ids.
+  Buffer distinct;       ///< [size], ascending.
+  Buffer places;         ///< [count]: where each id is in `distinct`.
+  Buffer order;          ///< [count]: the permutation that sorts the ids, stably.
+  Buffer bounds;         ///< [size + 1]: where each distinct id's run begins in `order`, and where the last one ends.
+};
+
+/// Groups ids of any value. Throws std::bad_alloc or std::length_error.
+inline IdGroups group_ids(const std::int64_t* ids, std::size_t count) {
+  const OwnIds own(ids, count);
+  const GroupedRows grouped(own.data(), count, 0, 1);  // The address of a row is its position.
+  const std::size_t bytes = count * sizeof(std::int64_t), size = grouped.size();
+  IdGroups out{size, Buffer(size * sizeof(std::int64_t)), Buffer(bytes), Buffer(bytes), Buffer((size + 1) * sizeof(std::int64_t))};
+  std::int64_t* const bounds = out.bounds.as<std::int64_t>();
+  std::int64_t* const order = out.order.as<std::int64_t>();
+  std::int64_t* const places = out.places.as<std::int64_t>();
+  const Ordered sorted = grouped.order();
+  std::copy_n(sorted.ids, size, out.distinct.as<std::int64_t>());
+  bounds[0] = 0;
+  std::copy_n(sorted.ends, size, bounds + 1);
+  std::int64_t place = 0;
+  for (std::size_t i = 0; i < count; ++i) {  // One loop: one for each run would mispredict its end.
+    place += static_cast<std::int64_t>(i) == bounds[place + 1];
+    order[i] = static_cast<std::int64_t>(sorted.rows[i]);
+    places[sorted.rows[i]] = place;
+  }
+  return out;
+}
+
+/// The first bag that begins after so much work, where each id and each bag is one unit.
+inline std::size_t bag_after(const BagsTask& task, std::size_t work) {
+  const std::int64_t* const bounds = task.bounds;
+  const auto is_before = [&](const std::int64_t& bound) { return static_cast<std::size_t>(bound + (&bound - bounds)) < work; };
+  return static_cast<std::size_t>(std::partition_point(bounds, bounds + task.num_bags, is_before) - bounds);
+}
+
+template <class T>
+void sum_some_bags(const BagsTask& task, std::size_t begin, std::size_t end, T* out) {
+  if (task.weights != nullptr) return GRADQUORUM_DISPATCH(sum_bags<T, true>(task, begin, end, out));
+  return GRADQUORUM_DISPATCH(sum_bags<T, false>(task, begin, end, out));
+}
+
+/// Returns the sum of each bag, [num_bags, width].
+///
+/// Throws std::out_of_range for an id outside the rows, std::invalid_argument unless the bounds ascend from 0 to the
+/// number of ids, or std::bad_alloc; all before any row is read.
+inline Buffer sum_bags(BagsTask task, std::size_t num_threads) {
+  const OwnIds ids(task.ids, task.num_ids), bounds(task.bounds, task.num_bags + 1);
+  task.ids = ids.data();
+  task.bounds = bounds.data();
+  ids.check_in_table(task.num_rows);
+  if (task.bounds[0] != 0 || task.bounds[task.num_bags] != static_cast<std::int64_t>(task.num_ids) ||
+      !std::is_sorted(task.bounds, task.bounds + task.num_bags + 1))
+    throw std::invalid_argument("bounds: expected them to ascend from 0 to the number of ids");
+  const std::size_t row_bytes = checked_mul(task.width, item_bytes(task.type));
+  Buffer out(checked_mul(task.num_bags, row_bytes));
+  if (out.size() == 0) return out;
+  for_pieces_of_rows(num_threads, task.num_ids + task.num_bags, row_bytes, [&](std::size_t from, std::size_t to) {
+    const std::size_t begin = bag_after(task, from), end = bag_after(task, to);
+    if (task.type == DType::f32) sum_some_bags(task, begin, end, out.as<float>());
+    else sum_some_bags(task, begin, end, out.as<double>());
+  });
+  return out;
+}
+
+}  // namespace gradquorum
