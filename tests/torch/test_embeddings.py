@@ -9,7 +9,6 @@ import gradquorum as gq
 
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
-SortedIds = pytest.importorskip("gradquorum.torch.table_weight").SortedIds
 nn, tensor = torch.nn, torch.tensor
 
 TABLE = np.random.default_rng(0).normal(size=(10, 3))
@@ -83,14 +82,6 @@ def test_penalty_on_a_gradient_is_pytorchs(params):
         slope.square().sum().backward()
         grads.append(module.weight.grad.to_dense())
     torch.testing.assert_close(*grads)
-
-
-@pytest.mark.parametrize("num_rows", [50, 2**62])
-def test_ids_are_grouped_also_if_their_positions_do_not_fit_beside_them(num_rows):
-    given = num_rows - 1 - np.random.default_rng(0).integers(50, size=200)
-    ids = SortedIds.of(given, num_rows)
-    distinct, places, counts = np.unique(given, return_inverse=True, return_counts=True)
-    np.testing.assert_equal(ids[1:], (distinct, places, given.argsort(kind="stable"), counts.cumsum() - counts))
 
 
 def test_gradients_add_up_until_zero_grad_and_only_backward_leaves_any(group, params):

@@ -19,9 +19,11 @@ except ModuleNotFoundError as error:
     ) from error
 
 from gradquorum.api.legacy_names import set_public_module as _set_public_module
+from gradquorum.core.engine import share_openmp_threads as _share_openmp_threads
 from gradquorum.torch.assignment import assign_grads
 from gradquorum.torch.clipping import clip_grad_norm_
 from gradquorum.torch.embeddings import Embedding, EmbeddingBag
+from gradquorum.torch.fused_bags import fuse
 from gradquorum.torch.gradients import apply_grad, take_grad
 from gradquorum.torch.keyed import KeyedEmbedding, KeyedEmbeddingBag
 from gradquorum.torch.micro_batches import MicroBatchAccumulator
@@ -41,6 +43,7 @@ __all__ = [
     "assign_grads",
     "clip_grad_norm_",
     "fetch",
+    "fuse",
     "load_parameters",
     "make_parameters",
     "make_replica",
@@ -49,6 +52,7 @@ __all__ = [
 ]
 
 _set_public_module(__name__, map(globals().get, __all__))
+_share_openmp_threads()  # PyTorch's
 
 if _typing.TYPE_CHECKING:
     from gradquorum.torch import optim as optim

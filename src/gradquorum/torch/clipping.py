@@ -10,6 +10,7 @@ import torch
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.values.norms import Norm
+from gradquorum.torch.bags import coalesced
 
 
 @torch.no_grad()  # type: ignore[untyped-decorator]
@@ -52,7 +53,7 @@ def clip_grad_norm_(
     dense = [one for one in parameters if one.grad is not None and not one.grad.is_sparse]
     order = check_order(norm_type) if sparse else float(norm_type)
     # A subclass, such as a gradient on the shards, measures and scales itself.
-    grads = [one.grad.coalesce() if type(one.grad) is torch.Tensor else one.grad for one in sparse]
+    grads = [coalesced(one.grad) if type(one.grad) is torch.Tensor else one.grad for one in sparse]
     parts = [grad.values() if type(grad) is torch.Tensor else grad.norm(order) for grad in grads]
     parts = [one.grad for one in dense] + [part for part in parts if part.numel()]
     norm = torch.nn.utils.get_total_norm(parts, order, error_if_nonfinite, foreach)

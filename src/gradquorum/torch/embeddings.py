@@ -14,8 +14,9 @@ from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arrays import as_index_vector, as_integer
 from gradquorum.tables.settings import check_ids
+from gradquorum.torch.bags import Bags, sum_bags
 from gradquorum.torch.member_weight import not_compiled
-from gradquorum.torch.table_weight import AbstractTableWeight, SortedIds, TableWeight
+from gradquorum.torch.table_weight import AbstractTableWeight, TableWeight
 
 _logger = logging.getLogger("gradquorum")
 
@@ -165,8 +166,9 @@ def check_mode(mode: str) -> str:
 def embed(weight: AbstractTableWeight, input: Any, padding_idx: int | None, is_training: bool = True) -> Any:
     """Do what `Embedding` does."""
     given = weight.check_ids(input)
-    ids, rows = weight.look_up(given, padding_idx, draws_missing=is_training)
-    return _Repeat.apply(rows, ids, given.shape).to(weight.device, weight.dtype)
+    groups, rows = weight.look_up(given, padding_idx, draws_missing=is_training)
+    picks = Bags(groups.places, None)
+    return sum_bags(rows, picks, picks.transposed(groups), given.shape).to(weight.device, weight.dtype)
 
 
 def embed_bags(
@@ -189,9 +191,17 @@ def embed_bags(
                 f"got mode={mode!r} and {list(factors.shape)}"
             )
         factors = factors.reshape(-1).cpu()
-    ids, rows = weight.look_up(given, padding_idx, draws_missing=is_training)
-    is_linear = mode != "max" and not (factors is not None and factors.requires_grad)
-    pooled = (_Pool.apply if is_linear else _pool)(rows, ids, bounds, mode, factors, ids.place_of(padding_idx))
+    groups, rows = weight.look_up(given, padding_idx, draws_missing=is_training)
+    padding = groups.place_of(padding_idx)
+    if mode == "max" or (factors is not None and factors.requires_grad):  # no product with a constant matrix
+        places, starts = torch.from_numpy(groups.places), torch.from_numpy(bounds[:-1])
+        pooled = embedding_bag(places, rows, starts, mode=mode, per_sample_weights=factors, padding_idx=padding)
+    else:
+        bags = Bags(groups.places, bounds, None if factors is None else factors.to(rows.dtype).numpy().copy())
+        kept = bags.without(padding)  # the weight drops the padding's gradient
+        pooled = sum_bags(rows, kept, bags.transposed(groups))
+        if mode == "mean":
+            pooled = pooled / kept.divisors(pooled)
     return pooled.to(weight.device, weight.dtype)
 
 
@@ -214,55 +224,3 @@ def _check_bounds(member: str, given: NDArray[np.int64], offsets: Any, include_l
             f"{'exactly' if include_last_offset else 'at most'} {len(given)}, the number of ids, got {got}"
         )
     return bounds
-
-
-class _Repeat(torch.autograd.Function):  # type: ignore[misc]
-    """Turns distinct rows into one for each id. Unlike PyTorch's, its backward pass knows the ids' order already."""
-
-    @staticmethod
-    def forward(ctx: Any, rows: Any, ids: SortedIds, shape: tuple[int, ...]) -> Any:
-        ctx.ids = ids
-        repeated = rows.new_empty((*shape, rows.shape[1]))  # not a view: the caller may change it in place
-        torch.index_select(rows, 0, torch.from_numpy(ids.places), out=repeated.view(len(ids.places), rows.shape[1]))
-        return repeated
-
-    @staticmethod
-    def backward(ctx: Any, grad: Any) -> tuple[Any, ...]:
-        ids = ctx.ids
-        return _sum_by_id(grad.reshape(len(ids.order), grad.shape[-1]), ids.order, ids, None), None, None
-
-
-class _Pool(torch.autograd.Function):  # type: ignore[misc]
-    """Sums or averages distinct rows into bags. Unlike PyTorch's, its backward pass does not sort again."""
-
-    @staticmethod
-    def forward(
-        ctx: Any, rows: Any, ids: SortedIds, bounds: NDArray[np.int64], mode: str, factors: Any, padding: int | None
-    ) -> Any:
-        ctx.given = ids, bounds, mode, padding
-        ctx.save_for_backward(factors)
-        return _pool(rows.detach(), ids, bounds, mode, factors, padding)
-
-    @staticmethod
-    def backward(ctx: Any, grad: Any) -> tuple[Any, ...]:
-        (ids, bounds, mode, padding), (factors,) = ctx.given, ctx.saved_tensors
-        sizes = np.diff(bounds)
-        bags = np.repeat(np.arange(len(sizes)), sizes)
-        if mode == "mean":
-            if padding is not None:
-                sizes = np.bincount(bags[ids.places != padding], minlength=len(sizes))
-            grad = grad / torch.from_numpy(np.maximum(sizes, 1)[:, None])
-        if factors is not None:
-            factors = factors[torch.from_numpy(ids.order)]
-        return _sum_by_id(grad, bags[ids.order], ids, factors), None, None, None, None, None
-
-
-def _pool(rows: Any, ids: SortedIds, bounds: NDArray[np.int64], mode: str, factors: Any, padding: int | None) -> Any:
-    places, offsets = torch.from_numpy(ids.places), torch.from_numpy(bounds[:-1])
-    return embedding_bag(places, rows, offsets, mode=mode, per_sample_weights=factors, padding_idx=padding)
-
-
-def _sum_by_id(grad: Any, sources: NDArray[np.int64], ids: SortedIds, factors: Any) -> Any:
-    """Return for each distinct id the sum of its rows of `grad`, which `sources` lists in the order of the ids."""
-    starts = torch.from_numpy(ids.starts)
-    return embedding_bag(torch.from_numpy(sources), grad.contiguous(), starts, mode="sum", per_sample_weights=factors)

@@ -23,6 +23,7 @@ from gradquorum.core.inputs.names import renamed
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.rounds.records import Merged
 from gradquorum.core.values.receipts import ApplyReceipt
+from gradquorum.torch.bags import as_sparse
 from gradquorum.torch.keyed_gradient import KeyedGradient
 from gradquorum.torch.keyed_weight import is_keyed
 from gradquorum.torch.layouts import for_member
@@ -235,7 +236,7 @@ def _as_any_tensor(name: str, spec: SparseSpec | DenseSpec, member: Any, device:
                 f"{name or 'shape'}: expected a table of up to {MAX_INT64} numbers, as a tensor holds no more, got "
                 f"{list(size)}. The round is kept for the next take; the accumulator's own take returns it as arrays"
             )
-        tensor = as_sparse_tensor(indices, values, size)
+        tensor = as_sparse(indices, as_tensor(values), size)
     return tensor if device is None else tensor.to(device)
 
 
@@ -266,17 +267,4 @@ def as_sparse_grad(parameter: Any, indices: NDArray[np.int64], values: NDArray[A
     """Return a merged gradient, on its own memory, as what can be a parameter's `.grad`."""
     if is_keyed(parameter):
         return KeyedGradient(indices, as_tensor(values))
-    return as_sparse_tensor(indices, values, tuple(parameter.shape))
-
-
-def as_sparse_tensor(indices: NDArray[np.int64], values: NDArray[Any], size: tuple[int, ...]) -> Any:
-    """Return a coalesced sparse COO tensor that shares the memory of a merged gradient."""
-    # No invariant check is needed: the ids of a merged gradient ascend without repeats.
-    return torch.sparse_coo_tensor(
-        torch.from_numpy(indices[None]),
-        as_tensor(values),
-        size,
-        device=_CPU,
-        is_coalesced=True,
-        check_invariants=False,
-    )
+    return as_sparse(indices, as_tensor(values), tuple(parameter.shape))

@@ -8,16 +8,18 @@ from typing import Any, TypeVar
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch._C import DisableTorchFunctionSubclass as unguarded
 
 from gradquorum.api.parameters import Parameters
+from gradquorum.core.engine import get_engine
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch.dense_weight import DenseLayers, DenseWeight, HeldForward, has_values
 from gradquorum.torch.embeddings import AbstractEmbedding
 from gradquorum.torch.member_weight import MemberWeight, lost_write
 from gradquorum.torch.parameters import EMBEDDINGS, check_model, find_tables, match_members
 from gradquorum.torch.stand_ins import copy_with
-from gradquorum.torch.table_weight import SortedIds, TableWeight
+from gradquorum.torch.table_weight import Fetched, TableWeight
 
 M = TypeVar("M", bound=torch.nn.Module)
 
@@ -139,8 +141,9 @@ def fetch(replica: torch.nn.Module, ids: Mapping[Any, Any] | Iterable[tuple[Any,
     weights = [one for one in replica.parameters() if TableWeight in type(one).__mro__]
     params = dense.params if dense is not None else weights[0].params if weights else None
     weights = [weight for weight in weights if weight.params is params]
-    wanted = _group_ids(ids, weights, is_replica=dense is not None)
-    asked = dict.fromkeys(dense.weights if dense else ()) | {member: one.distinct for member, one in wanted.items()}
+    wanted = _check_ids(ids, weights, is_replica=dense is not None)
+    groups = {member: get_engine().group_ids(given) for member, given in wanted.items()}
+    asked = dict.fromkeys(dense.weights if dense else ()) | {member: one.distinct for member, one in groups.items()}
     if params is None or not asked:
         yield
         return
@@ -151,8 +154,8 @@ def fetch(replica: torch.nn.Module, ids: Mapping[Any, Any] | Iterable[tuple[Any,
             dense.refresh(rows)
             dense.is_held = True
         for weight in weights:
-            if weight.member in wanted:
-                weight.fetched = wanted[weight.member], rows[weight.member]
+            if (member := weight.member) in wanted:
+                weight.fetched = Fetched(wanted[member], groups[member], rows[member])
         yield
     finally:
         if dense is not None:
@@ -160,13 +163,12 @@ def fetch(replica: torch.nn.Module, ids: Mapping[Any, Any] | Iterable[tuple[Any,
         _forget_fetched(weights)
 
 
-def _group_ids(ids: Any, weights: list[TableWeight], *, is_replica: bool) -> dict[str, SortedIds]:
+def _check_ids(ids: Any, weights: list[TableWeight], *, is_replica: bool) -> dict[str, NDArray[np.int64]]:
     """Check the ids given to `fetch`, and return them by member. Only a replica may not name ordinary embeddings."""
     if isinstance(ids, torch.Tensor) or not isinstance(ids, Iterable):
         raise InvalidArgumentError(f"ids: expected a mapping of embeddings to ids, or pairs, got {type(ids).__name__}")
     own = {id(weight): weight for weight in weights}
     parts: dict[str, list[Any]] = {}
-    sizes = {}
     for pair in ids.items() if isinstance(ids, Mapping) else ids:
         module, given = pair if isinstance(pair, tuple | list) and len(pair) == 2 else (pair, None)
         is_embedding = isinstance(module, (AbstractEmbedding, *EMBEDDINGS))
@@ -178,8 +180,7 @@ def _group_ids(ids: Any, weights: list[TableWeight], *, is_replica: bool) -> dic
                 f"ids: expected pairs of ids with embeddings that this model looks up by row, got {module!r}"
             )
         parts.setdefault(weight.member, []).append(weight.check_ids(given).ravel())
-        sizes[weight.member] = weight.table.shape[0]
-    return {member: SortedIds.of(np.concatenate(each), sizes[member]) for member, each in parts.items()}
+    return {member: np.concatenate(each) for member, each in parts.items()}
 
 
 @contextlib.contextmanager

@@ -11,6 +11,7 @@ import torch
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch.embeddings import Embedding, EmbeddingBag
+from gradquorum.torch.fused_bags import HOOK_KEY
 from gradquorum.torch.member_weight import MemberWeight
 from gradquorum.torch.parameters import EMBEDDINGS
 from gradquorum.torch.table_weight import TableWeight
@@ -92,7 +93,8 @@ def stand_in(path: str, module: Any, weight: TableWeight) -> Any:
     if not module.sparse:  # those of its weight expect a dense gradient
         hooks.append(module.weight._backward_hooks)  # noqa: SLF001
     is_plain = getattr(module.forward, "__func__", None) is EMBEDDINGS[is_bag].forward
-    if not is_plain or any(hooks) or len([*module.parameters(), *module.buffers(), *module.children()]) > 1:
+    has_hooks = any(key != HOOK_KEY for each in hooks for key in each or ())  # those of `fuse` change no result
+    if not is_plain or has_hooks or len([*module.parameters(), *module.buffers(), *module.children()]) > 1:
         raise InvalidArgumentError(
             f"{path or 'model'}: expected a plain embedding, got a {type(module).__name__} with a forward, hooks or "
             f"tensors of its own; move those to a module around it, or look all of it up with whole=[{path!r}]"

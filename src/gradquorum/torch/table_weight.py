@@ -12,9 +12,12 @@ from torch._C import DisableTorchFunctionSubclass as unguarded
 
 from gradquorum.api.internal import tables_of
 from gradquorum.api.parameters import Parameters
+from gradquorum.core.engine import get_engine
+from gradquorum.core.engine.records import IdGroups
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables.keyed import KeyedRows
 from gradquorum.tables.settings import TableSpec, check_ids, check_member
+from gradquorum.torch.bags import as_sparse
 from gradquorum.torch.keyed_gradient import KeyedGradient
 from gradquorum.torch.member_weight import NEED_NO_NUMBERS, MemberWeight, find, lost_write, name_of, written_by
 
@@ -25,45 +28,12 @@ CONVERSIONS = frozenset({"to", "cpu", "cuda", "float", "double", "half", "bfloat
 """Functions that need the numbers of their first argument only."""
 
 
-class SortedIds(NamedTuple):
-    """The `n` ids of a call, grouped by value. One sort serves the lookup, the forward pass and the backward pass."""
+class Fetched(NamedTuple):
+    """Ids that `fetch` was given, and the rows of the distinct ones."""
 
-    given: NDArray[np.int64]
-    """`[n]`, in the caller's order."""
-    distinct: NDArray[np.int64]
-    """Ascending."""
-    places: NDArray[np.int64]
-    """`[n]`: ``distinct[places] == given``."""
-    order: NDArray[np.int64]
-    """`[n]`: the permutation that sorts `given`, stably."""
-    starts: NDArray[np.int64]
-    """For each distinct id, where its run begins in `order`."""
-
-    @classmethod
-    def of(cls, given: NDArray[np.int64], num_rows: int) -> SortedIds:
-        """Group a vector of ids from 0 to below `num_rows`; with -1 rows, of any ids."""
-        bits = len(given).bit_length()
-        largest = num_rows if num_rows >= 0 else max(int(given.max(initial=0)), ~int(given.min(initial=0)))
-        lost = max(bits + largest.bit_length() - 63, 0)
-        keys = (given >> lost if lost else given) << bits | np.arange(len(given))
-        keys.sort()  # sorting ids with their positions in the low bits beats `argsort`
-        order = keys & ((1 << bits) - 1)
-        ascending = given[order] if lost else keys >> bits
-        if lost and (ascending[1:] < ascending[:-1]).any():  # some differ only in the lost bits, which hashes rarely do
-            order = order[ascending.argsort(kind="stable")]
-            ascending = given[order]
-        is_first = np.ones(len(given), bool)
-        np.not_equal(ascending[1:], ascending[:-1], out=is_first[1:])
-        starts, places = np.flatnonzero(is_first), np.empty_like(given)
-        places[order] = is_first.cumsum() - 1
-        return cls(given, ascending[starts], places, order, starts)
-
-    def place_of(self, row: int | None) -> int | None:
-        """Return where an id is in `distinct`, if it is there."""
-        if row is None:
-            return None
-        place = int(self.distinct.searchsorted(row))
-        return place if place < len(self.distinct) and self.distinct[place] == row else None
+    ids: NDArray[np.int64]
+    groups: IdGroups
+    rows: NDArray[Any]
 
 
 class AbstractTableWeight(MemberWeight):
@@ -78,7 +48,7 @@ class AbstractTableWeight(MemberWeight):
     """
 
     table: TableSpec
-    fetched: tuple[SortedIds, NDArray[Any]] | None = None
+    fetched: Fetched | None = None
 
     def read_rows(self, ids: NDArray[np.int64], draws_missing: bool) -> NDArray[Any]:
         """Return copies of rows. Those that a keyed table lacks are drawn, or zeros."""
@@ -113,27 +83,28 @@ class AbstractTableWeight(MemberWeight):
             raise InvalidArgumentError(f"{self.member}: expected ids, got a nested tensor; give its values and offsets")
         return check_ids(self.member, self.table, ids)
 
-    def look_up(self, given: NDArray[np.int64], padding_idx: int | None, draws_missing: bool) -> tuple[SortedIds, Any]:
+    def look_up(self, ids: NDArray[np.int64], padding_idx: int | None, draws_missing: bool) -> tuple[IdGroups, Any]:
         """Return checked ids grouped, and their distinct rows as a tensor whose gradient goes to `.grad`."""
-        ids, rows = self._find(given.ravel(), draws_missing or not self.table.is_keyed)
-        if self.table.is_keyed and (padding := ids.place_of(padding_idx)) is not None:
+        groups, rows = self._find(ids.ravel(), draws_missing or not self.table.is_keyed)
+        padding = groups.place_of(padding_idx)
+        if self.table.is_keyed and padding is not None:
             rows = rows if self.fetched is None else rows.copy()
             rows[padding] = 0
-        return ids, _Rows.apply(self, rows, ids, padding_idx)
+        return groups, _Rows.apply(self, rows, groups.distinct, padding)
 
-    def _find(self, given: NDArray[np.int64], draws_missing: bool) -> tuple[SortedIds, NDArray[Any]]:
+    def _find(self, ids: NDArray[np.int64], draws_missing: bool) -> tuple[IdGroups, NDArray[Any]]:
         """Take the rows from those that were fetched, if all are there; else look them up."""
         fetched = self.fetched if draws_missing else None
-        if fetched is not None and np.array_equal(given, fetched[0].given):
-            return fetched
-        ids = SortedIds.of(given, self.table.shape[0])
-        if not len(given):
-            return ids, np.empty((0, self.table.shape[1]), self.table.dtype)
-        if fetched is not None and len(known := fetched[0].distinct):
-            places = known.searchsorted(ids.distinct)
-            if np.array_equal(known.take(places, mode="clip"), ids.distinct):
-                return ids, fetched[1].take(places, axis=0)
-        return ids, self.read_rows(ids.distinct, draws_missing)
+        if fetched is not None and np.array_equal(ids, fetched.ids):
+            return fetched.groups, fetched.rows
+        groups = get_engine().group_ids(ids)
+        if not len(ids):
+            return groups, np.empty((0, self.table.shape[1]), self.table.dtype)
+        if fetched is not None and len(known := fetched.groups.distinct):
+            places = known.searchsorted(groups.distinct)
+            if np.array_equal(known.take(places, mode="clip"), groups.distinct):
+                return groups, fetched.rows.take(places, axis=0)
+        return groups, self.read_rows(groups.distinct, draws_missing)
 
     @classmethod
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -230,9 +201,9 @@ class _Rows(torch.autograd.Function):  # type: ignore[misc]
 
     @staticmethod
     def forward(
-        ctx: Any, weight: AbstractTableWeight, rows: NDArray[Any], ids: SortedIds, padding_idx: int | None
+        ctx: Any, weight: AbstractTableWeight, rows: NDArray[Any], ids: NDArray[np.int64], padding: int | None
     ) -> Any:
-        ctx.given = weight.table, weight.device, ids.distinct, ids.place_of(padding_idx)
+        ctx.given = weight.table, weight.device, ids, padding
         return torch.from_numpy(rows)
 
     @staticmethod
@@ -244,13 +215,13 @@ class _Rows(torch.autograd.Function):  # type: ignore[misc]
             ids, grad = np.delete(ids, padding), torch.cat([grad[:padding], grad[padding + 1 :]])
         if table.is_keyed:
             return KeyedGradient(ids, grad.detach().to(device)), None, None, None
-        return _as_sparse(ids, grad, table).to(device), None, None, None
+        return as_sparse(ids, grad, table.shape).to(device), None, None, None
 
 
 def empty_like_table(table: TableSpec) -> Any:
     """Return a tensor without numbers: a sparse one of a table's shape, or `[0, dim]` for a keyed table."""
     rows = torch.empty((0, table.shape[1]), dtype=DTYPES[table.dtype], device="cpu")
-    return rows if table.is_keyed else _as_sparse(np.empty(0, np.int64), rows, table)
+    return rows if table.is_keyed else as_sparse(np.empty(0, np.int64), rows, table.shape)
 
 
 def _dense_like(argument: Any) -> Any:
@@ -258,11 +229,6 @@ def _dense_like(argument: Any) -> Any:
     if not isinstance(argument, AbstractTableWeight):
         return argument
     return torch.empty((), dtype=argument.dtype, device=argument.device).expand(argument.shape)
-
-
-def _as_sparse(ids: NDArray[np.int64], rows: Any, table: TableSpec) -> Any:
-    indices = torch.from_numpy(ids[None])
-    return torch.sparse_coo_tensor(indices, rows, table.shape, device="cpu", is_coalesced=True, check_invariants=False)
 
 
 def check_params(params: Any) -> dict[str, TableSpec]:

@@ -13,17 +13,17 @@ from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.row_updates import RowUpdate
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables.keyed import KeyedTable
+from gradquorum.torch.bags import COVERED_DTYPES
 from gradquorum.torch.keyed_gradient import KeyedGradient
 from gradquorum.torch.table_weight import DTYPES
 
 _PLAIN = (torch.Tensor, torch.nn.Parameter)
-_DTYPES = (torch.float32, torch.float64)
 
 
 def is_covered(parameter: Any, state: Iterable[Any]) -> bool:
     """Tell whether the kernels can step a parameter by its `.grad`, given the tensors of its state."""
     dtype, grad = parameter.dtype, parameter.grad
-    if dtype not in _DTYPES or not parameter.numel():
+    if dtype not in COVERED_DTYPES or not parameter.numel():
         return False
     if not all(
         _is_plain(one, dtype) and one.layout is torch.strided and one.is_contiguous() for one in (parameter, *state)

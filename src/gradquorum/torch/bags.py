@@ -1,0 +1,95 @@
+"""Picking rows and summing them into bags by the engine's kernels, with a backward pass that gives merged rows.
+
+Both are products of the rows with a sparse matrix. The backward pass is the product with its transpose, which grouping
+the ids gives. So no row is made for each occurrence of an id, and the bits do not depend on the number of threads.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from gradquorum.core.engine import engine_name, get_engine
+from gradquorum.core.engine.records import IdGroups
+
+COVERED_DTYPES = (torch.float32, torch.float64)
+"""Those that the kernels cover."""
+
+
+class Bags(NamedTuple):
+    """Bags of rows, with the arguments of `AbstractEngine.sum_bags`."""
+
+    ids: NDArray[np.int64]
+    bounds: NDArray[np.int64] | None
+    """None for a bag for each id."""
+    weights: NDArray[Any] | None = None
+
+    def without(self, padding: int | None) -> Bags:
+        """Return the same bags, but for one id."""
+        if padding is None or self.bounds is None:
+            return self
+        kept = np.flatnonzero(self.ids != padding)
+        return Bags(self.ids[kept], kept.searchsorted(self.bounds), _take(self.weights, kept))
+
+    def transposed(self, groups: IdGroups) -> Bags:
+        """Return for each of its distinct ids, which are in `groups`, the bags that have it."""
+        owners = groups.order
+        if self.bounds is not None:
+            owners = np.bincount(self.bounds[1:], minlength=len(owners)).cumsum().take(owners)
+        return Bags(owners, groups.bounds, _take(self.weights, groups.order))
+
+    def divisors(self, like: Any) -> Any:
+        """Return what turns the sums into means, `[bags, 1]`."""
+        assert self.bounds is not None
+        return torch.from_numpy(np.maximum(np.diff(self.bounds), 1)[:, None]).to(like.dtype)
+
+    def sum(self, rows: Any) -> NDArray[Any]:
+        """Return each bag's sum of the rows of a tensor `[n, dim]`."""
+        table, threads = np.ascontiguousarray(rows.numpy(force=True)), torch.get_num_threads()
+        if self.bounds is None:
+            return get_engine().gather_rows(table, self.ids, threads)
+        return get_engine().sum_bags(table, self.ids, self.bounds, self.weights, threads)
+
+
+def _take(weights: NDArray[Any] | None, places: NDArray[Any]) -> NDArray[Any] | None:
+    return None if weights is None else weights.take(places)
+
+
+def sum_bags(rows: Any, bags: Bags, transposed: Bags, shape: tuple[int, ...] | None = None) -> Any:
+    """Return the sums of bags as a tensor `[*shape, dim]`, which autograd can differentiate any number of times."""
+    return _Sum.apply(rows, bags, transposed, shape)
+
+
+class _Sum(torch.autograd.Function):  # type: ignore[misc]
+    @staticmethod
+    def forward(ctx: Any, rows: Any, bags: Bags, transposed: Bags, shape: tuple[int, ...] | None) -> Any:
+        ctx.back = transposed, bags
+        sums = bags.sum(rows)
+        if shape is not None:  # before it is a tensor: the caller could not change a view in place
+            sums = sums.reshape(*shape, sums.shape[1])
+        return torch.from_numpy(sums)
+
+    @staticmethod
+    def backward(ctx: Any, grad: Any) -> tuple[Any, ...]:
+        return sum_bags(grad.reshape(grad.shape[:-1].numel(), grad.shape[-1]), *ctx.back), None, None, None
+
+
+def as_sparse(ids: NDArray[np.int64], rows: Any, shape: Any) -> Any:
+    """Return ascending, distinct ids and their rows as a sparse tensor on the same memory."""
+    indices = torch.from_numpy(ids[None])
+    return torch.sparse_coo_tensor(indices, rows, shape, device="cpu", is_coalesced=True, check_invariants=False)
+
+
+def coalesced(grad: Any) -> Any:
+    """Do what `Tensor.coalesce` does, faster. Ids that ascend already, as those of `fuse` do, are not sorted again."""
+    is_covered = grad.is_cpu and grad.dtype in COVERED_DTYPES and grad.ndim == 2 and grad.sparse_dim() == 1
+    if grad.is_coalesced() or grad.requires_grad or not is_covered or engine_name != "native":
+        return grad.coalesce()
+    ids, rows = np.ascontiguousarray(grad._indices().numpy()[0]), grad._values()
+    if (ids[1:] > ids[:-1]).all():
+        return as_sparse(ids, rows, grad.shape)
+    groups = get_engine().group_ids(ids)
+    return as_sparse(groups.distinct, torch.from_numpy(Bags(groups.order, groups.bounds).sum(rows)), grad.shape)
