@@ -37,6 +37,7 @@ from gradquorum.targets.ray.protocol.messages import (
 )
 from gradquorum.targets.ray.shard import Shard
 from tests.support import TIMEOUT, Call, cut_off
+from tests.targets.ray.support import stand_in
 
 SPEC = RoundSpec("sparse", {"": gq.SparseSpec("float64", (1000, 1), "SUM")}, Options())
 TOKEN = b"me"
@@ -226,7 +227,7 @@ def test_delivery_cut_off_while_it_was_saved_is_asked_for_again_in_the_next_inca
     monkeypatch.setitem(sys.modules, "ray", SimpleNamespace())
     monkeypatch.setitem(sys.modules, "ray.exceptions", SimpleNamespace(RayError=RuntimeError))
     deliver = SimpleNamespace(remote=lambda *_: answers.pop(0))
-    client = SimpleNamespace(
+    client = stand_in(
         coordinator=SimpleNamespace(deliver=deliver), get=lambda answer: answer, token=TOKEN, incarnation=1,
         is_durable=True, submit=submit,
     )  # fmt: skip
@@ -257,7 +258,7 @@ def test_gradient_without_a_name_is_offered_again_if_its_rows_had_not_arrived(mo
 
     sender = object.__new__(apply.Sender)
     sender._number = 0
-    sender._client = SimpleNamespace(
+    sender._client = stand_in(
         shards=[SimpleNamespace(put=SimpleNamespace(remote=lambda *_: next(puts)))],
         coordinator=SimpleNamespace(offer=SimpleNamespace(remote=lambda *_: next(offers))),
         wait=wait, token=TOKEN, incarnation=1, reason="it died", in_flight=InFlight(), check=lambda: None,

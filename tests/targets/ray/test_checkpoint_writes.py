@@ -24,6 +24,7 @@ from gradquorum.targets.ray.protocol.codec import pack_offers, pack_rows, unpack
 from gradquorum.targets.ray.protocol.messages import Detached, Failure, Part, PartMetadata, Prepared, Void
 from gradquorum.targets.ray.shard import Shard
 from tests.support import TIMEOUT
+from tests.targets.ray.support import stand_in
 
 TOKEN = b"0123456789abcdef"
 
@@ -115,7 +116,7 @@ class Cluster:
             client.incarnation = self.recovery.incarnation
 
         methods = ("take", "enqueue", "await_take", "withdraw", "deliver", "give_back", "control")
-        client = SimpleNamespace(
+        client = stand_in(
             coordinator=SimpleNamespace(**{method: make(method) for method in methods}),
             shards=(self.shard,),
             token=TOKEN,
@@ -127,7 +128,6 @@ class Cluster:
             submit=lambda method, *arguments: method.remote(*arguments),
             get=get,
             resume=resume,
-            call_with_retry=lambda call: get(call(client.incarnation)),
         )
         return Taker(client, self.number, self.spec)
 

@@ -13,12 +13,12 @@ from gradquorum.core.engine.records import DenseParts, SparseParts
 from gradquorum.core.errors import ClosedError, GradQuorumError, ResourceExhaustedError, UnavailableError
 from gradquorum.core.host.reducers import make_reducers
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
-from gradquorum.core.values.norms import p_norm
+from gradquorum.core.values.norms import Norm, p_norm
 from gradquorum.tables.table_set import norm_of, split
 from gradquorum.targets.ray.cluster import actor_id, find_actor, runtime_context
 from gradquorum.targets.ray.protocol.codec import unpack_plans, unpack_rows
 from gradquorum.targets.ray.protocol.messages import Entry, Failure, Key, Plan, RollbackPoint, Rows, Stamp, Void
-from gradquorum.targets.ray.protocol.parameters import Order, TableStatus
+from gradquorum.targets.ray.protocol.parameters import Order, TableStatus, Version
 from gradquorum.targets.ray.protocol.sharding import dense_shard
 from gradquorum.targets.ray.tables import ShardTables
 
@@ -89,7 +89,7 @@ class Shard:
 
     # Rows
 
-    async def put(self, incarnation: int, session: bytes, rows: bytes, buffers: Sequence[Any]) -> Any:
+    async def put(self, incarnation: int, session: bytes, rows: bytes, buffers: Sequence[Any]) -> Failure | Void | None:
         """Store rows packed by `pack_rows`, ahead of their offer to the coordinator."""
         if incarnation != self._incarnation:
             return Void("a shard was restarted")
@@ -112,7 +112,9 @@ class Shard:
 
     # Parameters
 
-    async def lookup(self, request: tuple[Any, ...], stamp: Stamp, timeout: float | None, waits_for_maker: bool) -> Any:
+    async def lookup(
+        self, request: tuple[Any, ...], stamp: Stamp, timeout: float | None, waits_for_maker: bool
+    ) -> tuple[Version, Any] | Failure:
         return await self.on_tables(ShardTables.lookup, request, stamp, timeout, waits_for_maker)
 
     async def update(self, order: Order, freed: Sequence[Key]) -> Failure | Void | None:
@@ -129,7 +131,7 @@ class Shard:
             await self.free(freed)
         return None
 
-    async def reserve(self, incarnation: int, plans: Sequence[Plan]) -> Any:
+    async def reserve(self, incarnation: int, plans: Sequence[Plan]) -> Failure | Void | None:
         """Get the memory that keyed tables may need for a round, before any shard writes a row."""
         if incarnation != self._incarnation:
             return Void("a shard was restarted")
@@ -139,11 +141,11 @@ class Shard:
             counts[self._names[plan.member]] = sum(len(getattr(one, "indices", one)) for one in held)
         return await self.on_tables(ShardTables.reserve, counts)
 
-    async def norm(self, incarnation: int, plans: Sequence[Plan]) -> Any:
+    async def norm(self, incarnation: int, plans: Sequence[Plan]) -> Norm | Failure | Void:
         """Return the norm of this shard's part of a merged round."""
         return await self._work(incarnation, plans, lambda logs: norm_of(self._merged(logs)))
 
-    async def norms(self, incarnation: int, plans: Sequence[Plan], order: float) -> Any:
+    async def norms(self, incarnation: int, plans: Sequence[Plan], order: float) -> dict[str, float] | Failure | Void:
         """Return the p-norm of this shard's part of each member of a merged round."""
 
         def norms(logs: Logs) -> dict[str, float]:
@@ -151,7 +153,7 @@ class Shard:
 
         return await self._work(incarnation, plans, norms)
 
-    async def on_tables(self, method: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
+    async def on_tables(self, method: Callable[..., Awaitable[R]], *arguments: Any) -> R | Failure:
         """Call a method of `ShardTables`."""
         try:
             return await method(self._tables, *arguments)
@@ -160,17 +162,21 @@ class Shard:
 
     # Arithmetic
 
-    async def merge(self, incarnation: int, plans: Sequence[Plan]) -> Any:
+    async def merge(self, incarnation: int, plans: Sequence[Plan]) -> list[Any] | Failure | Void:
         """Merge the plans, and return a result for each member; None for a dense member on another shard."""
         names = [self._names[plan.member] for plan in plans]
         return await self._work(incarnation, plans, lambda logs: list(map(dict(self._merged(logs)).get, names)))
 
-    async def merge_remotely(self, incarnation: int, plans: Sequence[Plan]) -> tuple[Any, Any]:
+    async def merge_remotely(
+        self, incarnation: int, plans: Sequence[Plan]
+    ) -> tuple[Failure | Void | None, list[Any] | None]:
         """Like `merge`, with two returns: the error, if any, and the results, which can then stay on this node."""
         results = await self.merge(incarnation, plans)
         return (None, results) if isinstance(results, list) else (results, None)
 
-    async def compact(self, incarnation: int, plans: bytes, key: Key, growth: float | None) -> Any:
+    async def compact(
+        self, incarnation: int, plans: bytes, key: Key, growth: float | None
+    ) -> tuple[int, list[int] | None] | Failure | Void:
         """Merge a prefix of each member's log and store the blocks under a new key, if that saves enough memory.
 
         Args:
@@ -202,7 +208,7 @@ class Shard:
         self._held[key] = {member: block for member, block in enumerate(blocks) if block is not None}
         return distinct, [0 if block is None else block.num_bytes for block in blocks]
 
-    async def export(self, incarnation: int, plan: Plan) -> Any:
+    async def export(self, incarnation: int, plan: Plan) -> list[SparseParts | DenseParts | None] | Failure | Void:
         """Return the content of the one block of a plan, None if it is not here."""
 
         def export(logs: Logs) -> list[SparseParts | DenseParts | None]:
@@ -215,7 +221,7 @@ class Shard:
 
     async def hold(
         self, incarnation: int, key: Key, member: int, parts: SparseParts | DenseParts, num_gradients: int
-    ) -> Any:
+    ) -> list[int] | Failure | Void:
         """Store a block with that content under a key, and return its size in bytes."""
         if incarnation != self._incarnation:
             return Void("a shard was restarted")
@@ -258,13 +264,13 @@ class Shard:
         """Return an entry as a block. One with no rows here becomes an empty block, so that its weight counts."""
         reducer, spec = self._reducers[plan.member], self._specs[plan.member]
         if not isinstance(spec, SparseSpec):
-            if found is None or type(found) is Rows:
+            if found is None or isinstance(found, Rows):
                 return reducer.block(None if found is None else found.values, weight=entry.weight, lend=True)
             return found
         if found is None:
             nothing = np.empty(0, np.int64), np.empty((0, *plan.shape), spec.dtype)
             return reducer.block(*nothing, weight=entry.weight, lend=True)
-        if type(found) is Rows:
+        if isinstance(found, Rows):
             return reducer.block(found.indices, found.values, weight=entry.weight, lend=True)
         return found
 

@@ -20,10 +20,13 @@ from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.core.system.clock import Deadline
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.coalescing import coalesce
-from gradquorum.targets.ray.client.session import Client
-from gradquorum.targets.ray.protocol.codec import pack_offers, pack_rows, unpack_judged
+from gradquorum.targets.ray.client.calls import Call
+from gradquorum.targets.ray.client.session import Client, Loss
+from gradquorum.targets.ray.protocol.codec import PackedAnswers, pack_offers, pack_rows, unpack_judged
 from gradquorum.targets.ray.protocol.messages import Failure, Judged, Part, PartMetadata, Prepared, Void
 from gradquorum.targets.ray.protocol.sharding import dense_shard
+
+OfferCall = Call[PackedAnswers | Void]
 
 _MAX_PLAIN_COPY = 1 << 20
 """Bytes of a buffer that Ray copies as `memcpy` does (kMemcopyDefaultThreshold of its serialization)."""
@@ -60,39 +63,41 @@ class Sender:
         """Offer a prepared gradient on behalf of `thread`, retrying after a rollback. Raises like `apply`."""
         from ray.exceptions import RayError
 
-        client, options = self._client, prepared.options
-        while True:
+        client, options, held = self._client, prepared.options, list[Call[Any]]()
+
+        def attempt(seen: int) -> ApplyReceipt | Void:
             client.check()
-            seen = client.incarnation  # read first: losses up to this incarnation must be reported before we send
-            client.in_flight.report(client.reason, options.worker)
+            client.in_flight.report(client.reason, options.worker)  # the losses up to `seen`, before we send
             if options.worker is not None:
                 client.join(options.worker)
-            call, held = None, list[Any]()
+            call = None
+            held.clear()
             try:
                 call = self.send(seen, [prepared], held)
                 answer = client.wait(call)
-            except RayError as error:
-                client.resume(seen, error)
-                was_judged = self.may_be_judged(held)
-                client.in_flight.report(client.reason, options.worker, outcome_known=not was_judged)
-                if options.sequence is None and was_judged:
-                    raise UnavailableError(
-                        f"a call was lost, as {client.reason or error}; whether the gradient counted is not known",
-                        outcome_known=False,
-                    ) from error
+            except RayError:
+                raise
             except BaseException as error:  # Ctrl-C, or whatever else a signal handler raises
                 if client.usable and (outcome := self._withdraw(prepared, call, thread, seen)):
                     error.add_note(outcome)
                 raise
-            else:
-                if type(answer) is Failure:
-                    raise answer.error
-                if type(answer) is not Void:
-                    return self.receipt(options, unpack_judged(answer)[0], thread, seen)
-                client.resume(seen)
+            if isinstance(answer, Failure):
+                raise answer.error
+            return answer if isinstance(answer, Void) else self.receipt(options, unpack_judged(answer)[0], thread, seen)
+
+        def on_loss(seen: int, loss: Loss) -> None:
+            nonlocal prepared
+            if not isinstance(loss, Void):
+                was_judged = self.may_be_judged(held)
+                client.in_flight.report(client.reason, options.worker, outcome_known=not was_judged)
+                if options.sequence is None and was_judged:
+                    words = f"a call was lost, as {client.reason or loss}; whether the gradient counted is not known"
+                    raise UnavailableError(words, outcome_known=False) from loss
             prepared = self.renewed(prepared)
 
-    def _withdraw(self, prepared: Prepared, call: Any, thread: int, seen: int) -> str | None:
+        return client.retry(attempt, on_loss)
+
+    def _withdraw(self, prepared: Prepared, call: OfferCall | None, thread: int, seen: int) -> str | None:
         """Cancel the offer of an interrupted apply. Return a note for the exception if it may have counted anyway.
 
         `call` is its offer, None if it had not been made.
@@ -101,10 +106,10 @@ class Sender:
         try:
             client.submit(client.coordinator.withdraw_offer, client.token, prepared.number)
             answer = None if call is None else client.get(call, _WITHDRAW_SECONDS)
-            if answer is None or type(answer) is Void:
+            if answer is None or isinstance(answer, Void):
                 return None
             receipt = self.receipt(prepared.options, unpack_judged(answer)[0], thread, seen)
-            return f"the gradient had been judged already: {receipt.status.name}"
+            return None if isinstance(receipt, Void) else f"the gradient had been judged already: {receipt.status.name}"
         except GradQuorumError as error:
             if getattr(error, "outcome_known", True):
                 return None
@@ -112,14 +117,18 @@ class Sender:
             pass
         return "whether the gradient counts is not known"
 
-    def receipt(self, options: ApplyOptions, judged: Judged | Failure, thread: int, seen: int) -> ApplyReceipt:
+    def receipt(
+        self, options: ApplyOptions, judged: Judged | Failure | Void, thread: int, seen: int
+    ) -> ApplyReceipt | Void:
         """Track a judged gradient as in flight and return its receipt, or raise the coordinator's error."""
         if isinstance(judged, Failure):
             raise judged.error
+        if isinstance(judged, Void):
+            return judged
         self._client.in_flight.note(options, judged, thread, seen)
         return judged.receipt
 
-    def may_be_judged(self, held: Sequence[Any]) -> bool:
+    def may_be_judged(self, held: Sequence[Call[Any]]) -> bool:
         """Return whether a failed offer may have reached the coordinator: only if all calls to shards succeeded."""
         from ray.exceptions import RayError
 
@@ -132,7 +141,7 @@ class Sender:
             pass
         return True
 
-    def send(self, seen: int, prepared: Sequence[Prepared], held: list[Any]) -> Any:
+    def send(self, seen: int, prepared: Sequence[Prepared], held: list[Any]) -> OfferCall:
         """Put the rows of gradients on their shards and offer them; return the call that brings the answers.
 
         Ray makes the offer when the shards have answered. The rows are copied before this returns. The calls to the

@@ -6,15 +6,25 @@ import concurrent.futures
 import math
 import os
 import threading
-from typing import Any
+from collections.abc import Awaitable, Callable
+from typing import Any, Protocol, TypeVar, TypeVarTuple, cast
 
 from gradquorum.core.errors import ClosedError, GradQuorumError, ResourceExhaustedError, UnavailableError
 from gradquorum.core.system.clock import monotonic
 from gradquorum.targets.ray.cluster import connection, runtime_context, shut_down_error, without_init
 from gradquorum.targets.ray.protocol.messages import Failure
 
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
+
 _POLL_SECONDS = 1.0
 """How often a waiting call checks that Ray is still connected."""
+
+
+class Call(Protocol[T]):
+    """Ray's reference to the answer of a call."""
+
+    def future(self) -> concurrent.futures.Future[T]: ...
 
 
 class Caller:
@@ -44,13 +54,16 @@ class Caller:
         if not self._is_connected:
             raise UnavailableError("the connection to Ray that this handle was made over has ended; make a new handle")
 
-    def submit(self, method: Any, *arguments: Any) -> Any:
-        """Start a call to an actor. After a shutdown, `method.remote` itself would start a new cluster."""
+    def submit(self, method: Callable[[*Ts], Awaitable[T]], *arguments: *Ts) -> Call[T]:
+        """Start a call to an actor. After a shutdown, `method.remote` itself would start a new cluster.
+
+        The handle of an actor is typed as its class, so that arguments and answer are checked.
+        """
         if not self._ray.is_initialized():
             raise shut_down_error()
-        return method.remote(*arguments)
+        return cast("Call[T]", cast(Any, method).remote(*arguments))
 
-    def get(self, call: Any, timeout: float | None = None) -> Any:
+    def get(self, call: Call[T], timeout: float | None = None) -> T:
         """Wait for a call to an actor and return its answer.
 
         Raises:
@@ -59,17 +72,17 @@ class Caller:
             RayError: the call was lost; `GetTimeoutError` if the timeout has passed.
         """
         answer = self.wait(call, timeout)
-        if type(answer) is Failure:
+        if isinstance(answer, Failure):
             try:
                 raise answer.error
             finally:
                 del answer  # else error, traceback and this frame would keep each other
         return answer
 
-    def wait(self, call: Any, timeout: float | None = None) -> Any:
+    def wait(self, call: Call[T], timeout: float | None = None) -> T | Failure:
         """Like `get`, but return a `Failure` instead of raising its error."""
         if self._is_in_task:  # then Ray lends the task's CPU to others while it waits
-            return without_init(self._ray.get)(call, timeout=timeout)
+            return cast(T, without_init(self._ray.get)(call, timeout=timeout))
         until = math.inf if timeout is None else monotonic() + timeout
         if threading.current_thread() is threading.main_thread():
             return self._wait_in_main_thread(call, until)
@@ -83,11 +96,12 @@ class Caller:
                 raise self._ray.exceptions.GetTimeoutError(f"no answer within {timeout} s")
         return answer.result()
 
-    def _wait_in_main_thread(self, call: Any, until: float) -> Any:
+    def _wait_in_main_thread(self, call: Call[T], until: float) -> T:
         """Wait in `ray.get`. Ctrl-C could leave a future's lock held, which would block Ray's thread and all calls."""
         while self._is_connected:
             try:
-                return without_init(self._ray.get)(call, timeout=min(max(until - monotonic(), 0.0), _POLL_SECONDS))
+                timeout = min(max(until - monotonic(), 0.0), _POLL_SECONDS)
+                return cast(T, without_init(self._ray.get)(call, timeout=timeout))
             except self._ray.exceptions.GetTimeoutError:
                 if monotonic() >= until:
                     raise
@@ -109,10 +123,9 @@ def raise_unless_lost(error: BaseException | None, shared_name: str) -> None:
         raise GradQuorumError(f"an actor of the round {shared_name!r} failed: {error.cause!r}") from error
 
 
-def future_of(call: Any) -> concurrent.futures.Future[Any]:
+def future_of(call: Call[T]) -> concurrent.futures.Future[T]:
     """Return the future of a call's answer."""
     try:
-        future: concurrent.futures.Future[Any] = call.future()
-        return future
+        return call.future()
     except AttributeError as error:  # raised inside Ray after its shutdown
         raise shut_down_error() from error

@@ -14,9 +14,10 @@ from gradquorum.core.system.locks import Condition
 from gradquorum.core.system.threads import Daemon
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.futures import SteadyFuture
-from gradquorum.targets.ray.client.apply import Sender
+from gradquorum.targets.ray.client.apply import OfferCall, Sender
+from gradquorum.targets.ray.client.session import Client
 from gradquorum.targets.ray.protocol.codec import unpack_judged
-from gradquorum.targets.ray.protocol.messages import Prepared, Void
+from gradquorum.targets.ray.protocol.messages import Failure, Judged, Prepared, Void
 
 _MAX_CALLS = 2
 """Calls under way at once: one is judged while the next is put together."""
@@ -35,13 +36,17 @@ class _Submitted(NamedTuple):
     future: PendingApply
 
 
+_Sent = tuple[list[_Submitted], int, OfferCall | None, list[Any]]
+"""A batch, its incarnation, its offer (None if that was not made) and its calls to the shards."""
+
+
 class SubmittingTarget:
     """A stand-in for an accumulator's target, whose `apply` queues the gradient and returns a future.
 
     Guarded by ``_lock``: all that is assigned outside `__init__`, and the deques.
     """
 
-    def __init__(self, sender: Sender, client: Any, max_in_flight: int) -> None:
+    def __init__(self, sender: Sender, client: Client, max_in_flight: int) -> None:
         self._sender = sender
         self._client = client
         self._max_in_flight = max_in_flight
@@ -82,7 +87,7 @@ class SubmittingTarget:
         self._thread.join()
 
     def _run(self) -> None:
-        sent: deque[tuple[list[_Submitted], int, Any, list[Any]]] = deque()
+        sent: deque[_Sent] = deque()
         while True:
             with self._changed:
                 if not sent:
@@ -97,8 +102,7 @@ class SubmittingTarget:
             if sent and (len(sent) == _MAX_CALLS or not self._waiting):
                 self._finish(*sent.popleft())
 
-    def _send(self, batch: list[_Submitted]) -> tuple[list[_Submitted], int, Any, list[Any]]:
-        """Send a batch. Return it with the incarnation, the offer call (None if not made) and the calls to shards."""
+    def _send(self, batch: list[_Submitted]) -> _Sent:
         seen, call, held = self._client.incarnation, None, list[Any]()
         workers = [one.prepared.options.worker for one in batch]
         if any(self._client.in_flight.has_unreported(worker) for worker in workers):
@@ -110,20 +114,19 @@ class SubmittingTarget:
             call = self._sender.send(seen, [one.prepared for one in batch], held)
         return batch, seen, call, held
 
-    def _finish(self, batch: list[_Submitted], seen: int, call: Any, held: list[Any]) -> None:
+    def _finish(self, batch: list[_Submitted], seen: int, call: OfferCall | None, held: list[Any]) -> None:
         """Resolve the futures of a batch. A gradient without an answer is retried on its own."""
-        answers: Any = None
+        answers: list[Judged | Failure | Void] | None = None
         unsaved: UnavailableError | None = None
         if call is not None:
             try:
-                answers = self._client.get(call)
-                answers = answers if type(answers) is Void else unpack_judged(answers)
+                packed = self._client.get(call)
+                answers = [packed] * len(batch) if isinstance(packed, Void) else unpack_judged(packed)
             except GradQuorumError as error:  # a reply: none was judged, unless its outcome is unknown
                 call = None
                 if isinstance(error, UnavailableError) and not error.outcome_known:
                     unsaved = error
             except Exception:
-                answers = None
                 if not self._sender.may_be_judged(held):
                     call = None
         for i, one in enumerate(batch):
@@ -134,11 +137,9 @@ class SubmittingTarget:
                 if answers is None and options.sequence is None and call is not None:
                     self._client.resume(seen)
                     raise _unknown()
-                answer: Any = answers if answers is None or type(answers) is Void else answers[i]
-                if answer is None or type(answer) is Void:
+                receipt = None if answers is None else self._sender.receipt(options, answers[i], one.thread, seen)
+                if receipt is None or isinstance(receipt, Void):
                     receipt = self._sender.call_with_retry(self._sender.renewed(one.prepared), one.thread)
-                else:
-                    receipt = self._sender.receipt(options, answer, one.thread, seen)
             except BaseException as error:
                 self._end(one.future.set_exception, error)
             else:

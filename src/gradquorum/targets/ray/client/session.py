@@ -9,9 +9,9 @@ import os
 import secrets
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from queue import SimpleQueue
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, TypeVarTuple, cast
 
 from gradquorum.core.errors import ClosedError, GradQuorumError, UnavailableError
 from gradquorum.core.host.control import Operation
@@ -33,6 +33,14 @@ from gradquorum.targets.ray.cluster import (
     without_init,
 )
 from gradquorum.targets.ray.protocol.messages import Abandoned, Opened, Published, Resumed, Stamp, Void
+
+if TYPE_CHECKING:
+    from gradquorum.targets.ray.coordinator.actor import Coordinator
+
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
+Loss = Void | Exception
+"""Why a call has no result: its incarnation has ended, or Ray has lost it."""
 
 _RESTART_SECONDS = 60.0
 """How long calls wait for a coordinator or shard that is being restarted."""
@@ -164,7 +172,7 @@ class Client(Caller):
     Guarded by ``_lock``: the fields that `resume` changes. They may be read without it. ``_noting`` guards `stamp`.
     """
 
-    def __init__(self, shared_name: str, coordinator: Any) -> None:
+    def __init__(self, shared_name: str, coordinator: Coordinator) -> None:
         super().__init__()
         self.shared_name = shared_name
         self.coordinator = coordinator
@@ -212,44 +220,58 @@ class Client(Caller):
             raise ClosedError("the round has been closed; make a new accumulator or group to go on")
         super().check()
 
-    def ask(self, method: Any, number: int, *arguments: Any, once: bool = False) -> Any:
-        """Call a method of the coordinator on a handle, retrying after a rollback, and return the answer."""
-        return self.call_with_retry(lambda seen: self.submit(method, self.token, seen, number, *arguments), once=once)
+    def call(self, method: Callable[[bytes, *Ts], Awaitable[T]], *arguments: *Ts) -> T:
+        """Call a method of the coordinator once, as this session, and return the answer. Raises like `get`."""
+        return self.get(self.submit(method, self.token, *arguments))
+
+    def attempt(self, method: Callable[[bytes, *Ts], Awaitable[T]], *arguments: *Ts) -> T:
+        """Like `call`, but only while there is a round."""
+        self.check()
+        return self.call(method, *arguments)
+
+    def ask(self, method: Callable[[bytes, int, *Ts], Awaitable[T | Void]], *arguments: *Ts, once: bool = False) -> T:
+        """Call a method of the coordinator in the current incarnation, and again after a rollback.
+
+        Raises:
+            UnavailableError: the answer to a call was lost that may be carried out only `once`.
+        """
+
+        def on_loss(seen: int, loss: Loss) -> None:
+            if once and not isinstance(loss, Void):
+                words = f"a call was lost, as {self.reason or loss}; whether it took effect is not known"
+                raise UnavailableError(words, outcome_known=False) from loss
+
+        return self.retry(lambda seen: self.attempt(method, seen, *arguments), on_loss)
 
     def control(self, number: int, operation: Operation[Any]) -> Any:
         """Run a control operation on a handle, and return the coordinator's answer."""
         return self.ask(self.coordinator.control, number, operation, once=not operation.is_idempotent)
 
-    def call_with_retry(
-        self, call: Callable[[int], Any], on_void: Callable[[], None] | None = None, *, once: bool = False
-    ) -> Any:
-        """Make `call(incarnation)`, and retry it in the next incarnation if it is lost or answered by `Void`.
+    def retry(
+        self,
+        attempt: Callable[[int], T | Void],
+        on_loss: Callable[[int, Loss], None] = lambda seen, loss: None,
+        seen: int | None = None,
+    ) -> T:
+        """Repeat `attempt(incarnation)` until its calls are neither lost nor answered by `Void`. Raises like `resume`.
 
-        `on_void` is called before each retry.
-
-        Raises:
-            UnavailableError: the answer to a call was lost that may be carried out only `once`.
+        `on_loss` is called after reconnecting, and may raise. `seen` is the incarnation of a call already under way.
         """
         from ray.exceptions import RayError
 
+        seen = self.incarnation if seen is None else seen
         while True:
-            self.check()
-            seen = self.incarnation
             try:
-                answer = self.get(call(seen))
+                answer = attempt(seen)
             except RayError as error:
                 self.resume(seen, error)
-                if once:
-                    raise UnavailableError(
-                        f"a call was lost, as {self.reason or error}; whether it took effect is not known",
-                        outcome_known=False,
-                    ) from error
+                on_loss(seen, error)
             else:
-                if type(answer) is not Void:
+                if not isinstance(answer, Void):
                     return answer
                 self.resume(seen)
-            if on_void is not None:
-                on_void()
+                on_loss(seen, answer)
+            seen = self.incarnation
 
     def open(self, spec: RoundSpec | None, deadline: Deadline) -> tuple[int, Opened]:
         """Return the number of a new handle. If that fails, nothing is left of the attempt.
@@ -293,8 +315,7 @@ class Client(Caller):
                 if not self.incarnation and self._has_keepalive_ended:  # later, `_register` renews it
                     self._keepalive = self.submit(self.coordinator.keepalive, self.token)
                 call = self.submit(self.coordinator.open, self.token, [self._keepalive], number, spec)
-                opened: Opened = self.get(call, _seconds_left(deadline))
-                return opened
+                return cast(Opened, self.get(call, _seconds_left(deadline)))
             except ClosedError as error:
                 raise _GoneError(str(error)) from error
             except GetTimeoutError:
@@ -346,20 +367,11 @@ class Client(Caller):
 
         Only a close for all is retried: a restarted coordinator has forgotten the handle anyway.
         """
-        from ray.exceptions import RayError
-
-        if not for_all:
-            with self._lock:
-                self._open.discard(number)
-        while True:
-            seen = self.incarnation
-            try:
-                count: int = self.get(self.submit(self.coordinator.close, self.token, number, for_all), timeout)
-                return count
-            except RayError as error:
-                if not for_all:
-                    raise
-                self.resume(seen, error)
+        if for_all:
+            return self.retry(lambda seen: self.call(self.coordinator.close, number, True))
+        with self._lock:
+            self._open.discard(number)
+        return self.get(self.submit(self.coordinator.close, self.token, number, False), timeout)
 
     def release(self, deadline: Deadline | None = None) -> None:
         """Close the handles that were dropped, also those that another thread is about to close."""
@@ -384,7 +396,7 @@ class Client(Caller):
         """Let a worker leave, whatever it has joined over."""
         with self._lock:
             self._joined.discard(worker)
-        self.call_with_retry(lambda seen: self.submit(self.coordinator.leave, self.token, seen, worker))
+        self.ask(self.coordinator.leave, worker)
 
     # Incarnations
 
@@ -470,7 +482,7 @@ class Client(Caller):
             if self._has_keepalive_ended:
                 self._keepalive = self.submit(self.coordinator.keepalive, self.token)
             options = self.token, seen, [self._keepalive], tuple(self._open), tuple(self._joined), tuple(asked)
-            resumed: Resumed = self.get(self.submit(self.coordinator.resume, *options), timeout=_RESTART_SECONDS)
+            resumed = self.get(self.submit(self.coordinator.resume, *options), timeout=_RESTART_SECONDS)
             # A keepalive that has ended went to the coordinator before its restart, and needs replacing.
             if not self._has_keepalive_ended:
                 self._watch_keepalive()

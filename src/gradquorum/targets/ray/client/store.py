@@ -10,7 +10,7 @@ import os
 import secrets
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import Any, TypeVar
 
 import numpy as np
@@ -44,7 +44,7 @@ from gradquorum.targets.ray.client.reader import Placement, ShardReader
 from gradquorum.targets.ray.client.session import Client, release_later
 from gradquorum.targets.ray.client.take import Taker
 from gradquorum.targets.ray.cluster import actor_id, shard_name
-from gradquorum.targets.ray.protocol.messages import Published
+from gradquorum.targets.ray.protocol.messages import Published, Void
 from gradquorum.targets.ray.protocol.parameters import Layout, MemberStep, TableStatus, Version
 from gradquorum.targets.ray.protocol.sharding import dense_shard
 from gradquorum.targets.ray.tables import ShardTables
@@ -86,11 +86,11 @@ class _Maker(Caller):
         """Unregister, as if this process had died: the tables last as long as their round."""
         self.ask(ShardTables.leave, self.token, False)
 
-    def ask(self, method: Callable[..., Any], *arguments: Any) -> list[Any]:
+    def ask(self, method: Callable[..., Awaitable[R]], *arguments: Any) -> list[R]:
         """Call a method of each shard's tables, and return the answers. Raises like `ask_some`."""
         return self.ask_some(method, dict.fromkeys(range(len(self._shards)), arguments))
 
-    def ask_some(self, method: Callable[..., Any], arguments: Mapping[int, tuple[Any, ...]]) -> list[Any]:
+    def ask_some(self, method: Callable[..., Awaitable[R]], arguments: Mapping[int, tuple[Any, ...]]) -> list[R]:
         """Call a method of the tables of some shards, each with its own arguments. All have ended when this does.
 
         Raises:
@@ -173,7 +173,7 @@ class ShardStore(AbstractStore):
             try:
                 status = self._ask_coordinator(coordinator.pause_updates, number)
                 if status is not None and status.version is not None:  # another maker may have filled the tables
-                    self._history = status.history
+                    self._history = status.history or self._history
                     promised, self._promised_step = self._promised_step, None
                     if promised is not None and status.version.step < promised:
                         raise UnavailableError("the coordinator has died, and the last update with it")
@@ -181,7 +181,7 @@ class ShardStore(AbstractStore):
             finally:
                 self._ask_coordinator(coordinator.resume_updates, number)
 
-    def _ask_coordinator(self, method: Any, number: int) -> Any:
+    def _ask_coordinator(self, method: Callable[[bytes, int, int], Awaitable[R | Void]], number: int) -> R | None:
         with contextlib.suppress(ClosedError):
             return self._client.ask(method, number)
         return None
@@ -349,7 +349,7 @@ class ShardStore(AbstractStore):
         """Pass a sparse member's rows and optimizer state to `receive`, in parts. Return its number of updates."""
 
         def read() -> int:
-            counts: list[int] = self._maker.ask(ShardTables.begin_reading, name, self._part_size(name))
+            counts = self._maker.ask(ShardTables.begin_reading, name, self._part_size(name))
             for shard in range(len(counts)):
                 while part := self._maker.ask_some(ShardTables.read_part, {shard: ()})[0]:
                     receive(part)

@@ -21,13 +21,15 @@ from gradquorum.core.rounds.records import Merged
 from gradquorum.core.system.threads import Daemon
 from gradquorum.tables.optimizers import RowOptimizer, is_custom
 from gradquorum.targets.futures import LongWait, TakeFuture, log_waiting, outcome_of, try_to_resolve
-from gradquorum.targets.ray.client.session import Client, timeouts
+from gradquorum.targets.ray.client.calls import Call
+from gradquorum.targets.ray.client.session import Client, Loss, timeouts
 from gradquorum.targets.ray.protocol.messages import Detached, Published, Void
-from gradquorum.targets.ray.protocol.parameters import MemberStep, RatesWanted, UpdateRequest
+from gradquorum.targets.ray.protocol.parameters import MemberStep, RatesWanted, UpdateAnswer, UpdateRequest
 from gradquorum.targets.ray.protocol.sharding import dense_shard, join_results, owned_copy
 from gradquorum.targets.store import Update
 
 T = TypeVar("T")
+TakeCall = Call[Detached | Void | None]
 
 _POLL_SECONDS = 30.0
 
@@ -101,7 +103,7 @@ class Taker:
 
         def merge(seen: int, detached: Detached) -> Detached | Void:
             calls = [actor.merge_remotely.options(num_returns=2) for actor in client.shards]
-            returns = [client.submit(call, seen, detached.plans) for call in calls]
+            returns: list[Any] = [client.submit(call, seen, detached.plans) for call in calls]
             void = next((error for error in [client.get(error) for error, _ in returns] if error is not None), None)
             references[:] = [results for _, results in returns]
             return detached if void is None else void._replace(began=True)
@@ -126,37 +128,36 @@ class Taker:
     def update_members(self, num_gradients: int, steps: dict[str, MemberStep]) -> Published:
         """Send the shards a complete round for some members, and drop the rest of it. Lookups wait for the update."""
         answer = self._update(UpdateRequest(num_gradients, 0.0, None, steps, None, waits=False), lambda _: steps)
-        published = answer if type(answer) is Published else Published(answer.step + 1, self._client.stamp)
+        published = answer if isinstance(answer, Published) else Published(answer.step + 1, self._client.stamp)
         self._client.stamp = max(self._client.stamp, published.stamp)
         return published
 
     def norms(self, num_gradients: int, order: float) -> dict[str, float]:
         """Return the p-norm of each member that is in a complete round, which stays open."""
-        norms: dict[str, float] = self._client.ask(self._client.coordinator.norms, self._number, num_gradients, order)
-        return norms
+        return self._client.ask(self._client.coordinator.norms, self._number, num_gradients, order)
 
     def _update(self, request: UpdateRequest, steps_at: Callable[[int], dict[str, MemberStep]]) -> Update | Published:
         self.reclaim()
         client, left, take = self._client, timeouts(request.timeout), self._client.new_number()
 
-        def call(seen: int) -> Any:
-            attempt = request._replace(timeout=next(left))
-            return client.submit(client.coordinator.update, client.token, seen, self._number, take, attempt)
+        def attempt(seen: int) -> UpdateAnswer | Void:
+            renewed = request._replace(timeout=next(left))
+            return client.attempt(client.coordinator.update, seen, self._number, take, renewed)
 
         is_waiting = True
         try:
             while True:
                 try:
-                    answer = client.call_with_retry(call)
+                    answer: UpdateAnswer = client.retry(attempt)
                 except DeadlineExceededError:
                     is_waiting = False  # so there is nothing to give back
                     raise
-                if type(answer) is RatesWanted:
+                if isinstance(answer, RatesWanted):
                     request = request._replace(members=steps_at(answer.step), step=answer.step)
                 elif answer is None:  # its round was from before a load
                     take = client.new_number()
                 else:
-                    return cast(Update | Published, answer)
+                    return answer
                 continue  # as in `take`
         except BaseException:
             if is_waiting:
@@ -164,50 +165,43 @@ class Taker:
                 self._give_back(take)
             raise
 
-    def _send(self, method: Any, seen: int, take: int, request: _Request) -> Any:
-        """Call the coordinator's `take` or `enqueue`."""
-        return self._client.submit(method, self._client.token, seen, self._number, take, *request.options())
-
     def _receive(
         self,
         take: int,
         request: _Request,
         build: Callable[[Any], T],
         merge: Callable[[int, Detached], Any] | None = None,
-        made: tuple[int, Any] | None = None,
+        made: tuple[int, TakeCall] | None = None,
     ) -> tuple[T] | None:
         """Wait for a take, and return what `build` makes of its round once merged; None if it was withdrawn.
 
         `made` is a first call that is already under way, with its incarnation.
         """
-        from ray.exceptions import RayError
-
         client = self._client
-        while True:
-            if made is None:
-                client.check()
-            (seen, first), made = made or (client.incarnation, None), None
-            try:
-                call = self._send(client.coordinator.take, seen, take, request) if first is None else first
-                answer = self._wait(call, request.num_required)
-                if type(answer) is Detached:
-                    answer = (merge or self._merge)(seen, answer)
-            except RayError as error:
-                client.resume(seen, error)
-                if client.incarnation == seen:  # the coordinator has seen no actor die
-                    words = "a call was lost; the round is kept for the next take, unless an actor has just died"
-                    raise UnavailableError(f"{words}: {error}") from error
-                if not client.is_durable:
-                    client.raise_void(error)
-                continue
-            if type(answer) is Void:
-                client.resume(seen)
-                if answer.began and not client.is_durable:
-                    client.raise_void()
-                continue
-            return None if answer is None else (build(answer),)
+        seen, under_way = (None, []) if made is None else (made[0], [made[1]])
 
-    def _wait(self, call: Any, num_required: int) -> Any:
+        def attempt(seen: int) -> Any:
+            if not under_way:
+                client.check()
+                arguments = client.token, seen, self._number, take, *request.options()
+                under_way.append(client.submit(client.coordinator.take, *arguments))
+            answer = self._wait(under_way.pop(), request.num_required)
+            return (merge or self._merge)(seen, answer) if isinstance(answer, Detached) else answer
+
+        def on_loss(seen: int, loss: Loss) -> None:
+            if isinstance(loss, Void):
+                if loss.began and not client.is_durable:
+                    client.raise_void()
+            elif client.incarnation == seen:  # the coordinator has seen no actor die
+                words = "a call was lost; the round is kept for the next take, unless an actor has just died"
+                raise UnavailableError(f"{words}: {loss}") from loss
+            elif not client.is_durable:
+                client.raise_void(loss)
+
+        merged = client.retry(attempt, on_loss, seen)
+        return None if merged is None else (build(merged),)
+
+    def _wait(self, call: TakeCall, num_required: int) -> Detached | Void | None:
         """Wait for the answer to a take, and log it when the wait is long."""
         from ray.exceptions import GetTimeoutError
 
@@ -224,7 +218,7 @@ class Taker:
         client = self._client
         calls = [client.submit(actor.merge, seen, detached.plans) for actor in client.shards]
         each = [client.get(call) for call in calls]
-        void = next((answer for answer in each if type(answer) is Void), None)
+        void = next((answer for answer in each if isinstance(answer, Void)), None)
         if void is not None:
             return void._replace(began=True)
         members: list[Any] = []
@@ -249,25 +243,23 @@ class Taker:
         Raises:
             UnavailableError: the round was void before that.
         """
-        from ray.exceptions import RayError
-
-        client = self._client
+        client, void_in = self._client, None
         # Signals, and with them Ctrl-C, come to the main thread only.
         final = not may_be_cancelled and threading.current_thread() is not threading.main_thread()
-        while True:
-            seen = client.incarnation
-            try:
-                answer = client.get(client.submit(client.coordinator.deliver, client.token, take, final))
-            except RayError as error:
-                client.resume(seen, error)
-                continue
-            if type(answer) is not Void:
-                return True
-            client.resume(seen)
-            if not client.is_durable:
-                client.raise_void()
-            if client.incarnation == seen:  # otherwise ask again: the checkpoint may record the delivery
+
+        def attempt(seen: int) -> bool | Void:
+            if seen == void_in:  # in a later incarnation, ask again: the checkpoint may record the delivery
                 return False
+            return client.call(client.coordinator.deliver, take, final) or True
+
+        def on_loss(seen: int, loss: Loss) -> None:
+            nonlocal void_in
+            if isinstance(loss, Void):
+                if not client.is_durable:
+                    client.raise_void()
+                void_in = seen
+
+        return client.retry(attempt, on_loss)
 
     def _give_back(self, take: int) -> None:
         """Undo a take in any state: remove it from the queue, or keep its round for the next take."""
@@ -275,14 +267,14 @@ class Taker:
 
         client = self._client
         if client.usable:
-            is_back: Any = True
+            is_back: bool | Void = True
             try:
-                is_back = client.get(client.submit(client.coordinator.give_back, client.token, take))
+                is_back = client.call(client.coordinator.give_back, take)
             except RayError as error:
                 is_back = Void(str(error))
             except GradQuorumError:
                 pass  # the round is over
-            if type(is_back) is Void:  # an actor has died: `reclaim` tries again
+            if isinstance(is_back, Void):  # an actor has died: `reclaim` tries again
                 self._to_give_back.setdefault(take, None)
                 return
             merged = self._to_give_back.get(take)
@@ -318,16 +310,15 @@ class Taker:
 
     def _queue(self, take: int, request: _Request) -> None:
         """Put a take in the queue."""
-        client = self._client
-        client.call_with_retry(lambda seen: self._send(client.coordinator.enqueue, seen, take, request))
+        client, enqueue = self._client, self._client.coordinator.enqueue
+        client.retry(lambda seen: client.attempt(enqueue, seen, self._number, take, *request.options()))
 
     def _withdraw(self, take: int) -> bool:
         """Take a take out of the queue; False if it has been decided already."""
         from ray.exceptions import RayError
 
-        client = self._client
         with contextlib.suppress(RayError, GradQuorumError):
-            return bool(client.get(client.submit(client.coordinator.withdraw, client.token, take)))
+            return self._client.call(self._client.coordinator.withdraw, take)
         return False
 
     def _start(

@@ -172,10 +172,6 @@ class RayTarget(AbstractTarget):
                 answer = answer.sequence
         return cast(T, answer)
 
-    def _ask(self, method: Any, *arguments: Any, once: bool = False) -> Any:
-        self.check_open()
-        return self._client.ask(method, self._number, *arguments, once=once)
-
     def _report(self, worker: int | str | None = None) -> None:
         """Raise if a worker has lost gradients; with None, any worker for which this thread has applied."""
         self._client.in_flight.report(self._client.reason, worker)
@@ -184,22 +180,23 @@ class RayTarget(AbstractTarget):
         self.check_open()
         self._report()
         client, left = self._client, timeouts(timeout)
-
-        def call(seen: int) -> Any:
-            return client.submit(client.coordinator.wait_published, client.token, seen, self._number, step, next(left))
-
-        # Report losses before each retry: the step may be waiting for the lost gradients.
-        return client.note(client.call_with_retry(call, on_void=self._report))
+        published = client.retry(
+            lambda seen: client.attempt(client.coordinator.wait_published, seen, self._number, step, next(left)),
+            lambda seen, loss: self._report(),  # the step may be waiting for the lost gradients
+        )
+        return client.note(published)
 
     def join(self, worker: int | str) -> bool:
-        is_elsewhere: bool = self._ask(self._client.coordinator.join_worker, worker)
+        self.check_open()
+        is_elsewhere = self._client.ask(self._client.coordinator.join_worker, self._number, worker)
         self._client.join(worker)
         self._report(worker)
         return is_elsewhere
 
     def watch(self, worker: int | str, call: Any) -> None:
         """Count a worker as live until a Ray call ends."""
-        self._ask(self._client.coordinator.watch_worker, worker, [call])  # in a list, or Ray would wait for it
+        self.check_open()
+        self._client.ask(self._client.coordinator.watch_worker, self._number, worker, [call])  # Ray awaits a bare one
 
     def leave(self, worker: int | str) -> None:
         with contextlib.suppress(UnavailableError, ClosedError):  # then it has left already
@@ -207,12 +204,14 @@ class RayTarget(AbstractTarget):
 
     def state(self) -> dict[str, NDArray[Any]]:
         self._taker.reclaim()
-        state: dict[str, NDArray[Any]] = self._ask(self._client.coordinator.state)
+        self.check_open()
+        state = self._client.ask(self._client.coordinator.state, self._number)
         return {name: owned_copy(array, np.dtype(array.dtype.str)) for name, array in state.items()}
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         self._taker.reclaim()
-        self._ask(self._client.coordinator.load_state, state, once=True)
+        self.check_open()
+        self._client.ask(self._client.coordinator.load_state, self._number, state, once=True)
 
     def close(self, for_all: bool) -> int:
         from ray.exceptions import RayError

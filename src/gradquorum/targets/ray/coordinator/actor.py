@@ -8,7 +8,9 @@ import functools
 import logging
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any, TypeVar, TypeVarTuple
+
+from numpy.typing import NDArray
 
 from gradquorum.core.errors import ClosedError, GradQuorumError
 from gradquorum.core.host.control import Operation
@@ -26,11 +28,14 @@ from gradquorum.targets.ray.coordinator.recovery import Recovery
 from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.coordinator.take import TakeQueue
 from gradquorum.targets.ray.coordinator.update import UpdateHandler
-from gradquorum.targets.ray.protocol.messages import Abandoned, Failure, Opened, Resumed, Void
-from gradquorum.targets.ray.protocol.parameters import UpdateRequest
+from gradquorum.targets.ray.protocol.codec import PackedAnswers
+from gradquorum.targets.ray.protocol.messages import Abandoned, Detached, Failure, Opened, Published, Resumed, Void
+from gradquorum.targets.ray.protocol.parameters import TableStatus, UpdateAnswer, UpdateRequest
 from gradquorum.targets.status import RoundStatus
 
 C = TypeVar("C", bound=Callable[..., Coroutine[Any, Any, Any]])
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 
 _GRACE_SECONDS = 60.0
 """How long a round without any process waits for the next one."""
@@ -47,7 +52,10 @@ _logger = logging.getLogger("gradquorum")
 
 
 def _rpc(method: C) -> C:
-    """Decorate a remote method: wait until the round is ready, and return errors as `Failure`."""
+    """Decorate a remote method: wait until the round is ready, and return errors as `Failure`.
+
+    The caller's `get` raises those, so they are not part of the method's type.
+    """
 
     @functools.wraps(method)
     async def call(self: Coordinator, *arguments: Any) -> Any:
@@ -62,6 +70,20 @@ def _rpc(method: C) -> C:
             self.recovery.flush()
 
     return call  # type: ignore[return-value]
+
+
+def _on_handle(
+    method: Callable[[Coordinator, Session, Handle, *Ts], Coroutine[Any, Any, T]],
+) -> Callable[[Coordinator, bytes, int, int, *Ts], Coroutine[Any, Any, T | Void]]:
+    """Like `_rpc`, for a method of a session and a handle: its caller sends `token`, `incarnation` and `number`."""
+
+    @functools.wraps(method)
+    async def call(self: Coordinator, token: bytes, incarnation: int, number: int, *arguments: *Ts) -> T | Void:
+        found = self._get(token, incarnation, number)
+        return self.recovery.void() if found is None else await method(self, *found, *arguments)
+
+    del call.__wrapped__  # or Ray would check calls against the signature of `method`
+    return _rpc(call)
 
 
 class Coordinator:
@@ -99,7 +121,7 @@ class Coordinator:
         self._takes = TakeQueue(self.recovery, self._sessions)
         self._updates = UpdateHandler(spec, self.recovery, self._takes)
         self._applies = ApplyHandler(self.recovery, self._leases, may_wait=spec.options.max_bytes is not None)
-        self._control = ControlHandler(self.recovery, self._leases)
+        self._control = ControlHandler(self.recovery)
         self._leaving = asyncio.ensure_future(self._end_if_deserted())  # its clients may have died already
 
     # Sessions and handles
@@ -119,8 +141,8 @@ class Coordinator:
                 await asyncio.wait_for(self.recovery.ready(), _STATUS_SECONDS)  # a restarted one is restored on demand
         return None if self._is_over and not self.recovery.is_lost else self.recovery.status()
 
-    async def open(self, token: bytes, keepalive: list[Any], number: int, spec: RoundSpec | None) -> Any:
-        """Give a process a handle, as `Opened`."""
+    async def open(self, token: bytes, keepalive: list[Any], number: int, spec: RoundSpec | None) -> Opened | Failure:
+        """Give a process a handle."""
         if self._is_over:  # it is only sending its last replies, and may never have been ready
             return Failure(ClosedError("the round has been closed"))
         session = self._session(token)
@@ -192,7 +214,7 @@ class Coordinator:
         is_durable, has_parameters = self.recovery.checkpoint is not None, self.recovery.binding.status.is_bound
         return Resumed(self.recovery.incarnation, self.recovery.reason, marks, watermark, is_durable, has_parameters)
 
-    async def close(self, token: bytes, number: int, for_all: bool) -> Any:
+    async def close(self, token: bytes, number: int, for_all: bool) -> int:
         """Close a handle, and return how many gradients that discarded. For all, do so even if a shard is gone."""
         count = await self._close(token, number, for_all)
         if for_all:
@@ -301,9 +323,7 @@ class Coordinator:
         until = monotonic() + _RESTART_SECONDS
         has_undelivered = True
         while has_undelivered and monotonic() < until:
-            has_undelivered = (
-                self.recovery.has_undelivered
-            )  # before the sleep, in which the answer to the last delivery gets out
+            has_undelivered = self.recovery.has_undelivered  # before the sleep, in which the last answer gets out
             await asyncio.sleep(_END_SECONDS)
         if not self.recovery.binding.status.is_bound:  # parameters outlive their round; their shards end themselves
             for actor in self._actors:
@@ -325,7 +345,9 @@ class Coordinator:
     # Applies
 
     @_rpc
-    async def offer(self, token: bytes, incarnation: int, number: int, offers: bytes, *held: Any) -> Any:
+    async def offer(
+        self, token: bytes, incarnation: int, number: int, offers: bytes, *held: Failure | Void | None
+    ) -> PackedAnswers | Void:
         """Judge a batch of offers. Ray calls this once the shards' replies, `held`, have arrived."""
         return await self._applies.judge(self._get(token, incarnation, number), token, offers, held)
 
@@ -337,25 +359,22 @@ class Coordinator:
 
     # Takes
 
-    @_rpc
-    async def take(self, token: bytes, incarnation: int, number: int, take: int, *options: Any) -> Any:
-        found = self._get(token, incarnation, number)
-        if found is None:
-            return self.recovery.void()
-        self._takes.enqueue(*found, take, *options)
-        return await self._takes.wait(token, take)
+    @_on_handle
+    async def take(
+        self, session: Session, handle: Handle, take: int, num_required: int, timeout: float | None, exact: bool
+    ) -> Detached | Void | None:
+        self._takes.enqueue(session, handle, take, num_required, timeout, exact)
+        return await self._takes.wait(session.token, take)
 
-    @_rpc
-    async def enqueue(self, token: bytes, incarnation: int, number: int, take: int, *options: Any) -> Void | None:
+    @_on_handle
+    async def enqueue(
+        self, session: Session, handle: Handle, take: int, num_required: int, timeout: float | None, exact: bool
+    ) -> None:
         """Put a take in the queue, for `await_take`."""
-        found = self._get(token, incarnation, number)
-        if found is None:
-            return self.recovery.void()
-        self._takes.enqueue(*found, take, *options)
-        return None
+        self._takes.enqueue(session, handle, take, num_required, timeout, exact)
 
     @_rpc
-    async def await_take(self, token: bytes, take: int) -> Any:
+    async def await_take(self, token: bytes, take: int) -> Detached | Void | None:
         return await self._takes.wait(token, take)
 
     @_rpc
@@ -372,23 +391,21 @@ class Coordinator:
 
     # Parameters
 
-    @_rpc
-    async def update(self, token: bytes, incarnation: int, number: int, take: int, request: UpdateRequest) -> Any:
-        found = self._get(token, incarnation, number)
-        return self.recovery.void() if found is None else await self._updates.update(*found, take, request)
+    @_on_handle
+    async def update(self, session: Session, handle: Handle, take: int, request: UpdateRequest) -> UpdateAnswer | Void:
+        return await self._updates.update(session, handle, take, request)
+
+    @_on_handle
+    async def norms(self, session: Session, handle: Handle, num_required: int, order: float) -> dict[str, float] | Void:
+        return await self._updates.norms(handle, num_required, order)
 
     @_rpc
-    async def norms(self, token: bytes, incarnation: int, number: int, num_required: int, order: float) -> Any:
-        found = self._get(token, incarnation, number)
-        return self.recovery.void() if found is None else await self._updates.norms(found[1], num_required, order)
-
-    @_rpc
-    async def pause_updates(self, token: bytes, incarnation: int, pause: int) -> Any:
+    async def pause_updates(self, token: bytes, incarnation: int, pause: int) -> TableStatus | Void:
         """Needs no handle: parameters may be saved after that of their maker is closed."""
         session = self._sessions.get(token)
         return self.recovery.void() if session is None else await self._updates.pause(session, pause)
 
-    async def resume_updates(self, token: bytes, incarnation: int, pause: int) -> Any:
+    async def resume_updates(self, token: bytes, incarnation: int, pause: int) -> Failure | Void | None:
         """Does not wait until the round is ready: the pause must end even if a shard takes long to come back."""
         session = self._sessions.get(token)
         try:
@@ -407,34 +424,30 @@ class Coordinator:
         self._leases.end(worker)
         return None
 
-    @_rpc
-    async def control(self, token: bytes, incarnation: int, number: int, operation: Operation[Any]) -> Any:
-        found = self._get(token, incarnation, number)
-        return self.recovery.void() if found is None else await self._control.run(found[1], operation)
+    @_on_handle
+    async def control(self, session: Session, handle: Handle, operation: Operation[Any]) -> Any:
+        return await self._control.run(handle, operation)
 
-    @_rpc
+    @_on_handle
     async def wait_published(
-        self, token: bytes, incarnation: int, number: int, step: int, timeout: float | None
-    ) -> Any:
-        found = self._get(token, incarnation, number)
-        return self.recovery.void() if found is None else await self._control.wait_published(found[1], step, timeout)
+        self, session: Session, handle: Handle, step: int, timeout: float | None
+    ) -> Published | Void:
+        return await self._control.wait_published(handle, step, timeout)
 
-    @_rpc
-    async def join_worker(self, token: bytes, incarnation: int, number: int, worker: Worker) -> Any:
-        found = self._get(token, incarnation, number)
-        return self.recovery.void() if found is None else await self._control.join_worker(*found, worker)
+    @_on_handle
+    async def join_worker(self, session: Session, handle: Handle, worker: Worker) -> bool:
+        self.recovery.host.round.join(handle, worker)
+        return self._leases.join(session, worker)
 
-    @_rpc
-    async def watch_worker(self, token: bytes, incarnation: int, number: int, worker: Worker, call: list[Any]) -> Any:
-        found = self._get(token, incarnation, number)
-        return self.recovery.void() if found is None else await self._control.watch_worker(found[1], worker, call)
+    @_on_handle
+    async def watch_worker(self, session: Session, handle: Handle, worker: Worker, call: list[Any]) -> None:
+        self.recovery.host.round.join(handle, worker)
+        self._leases.watch(worker, call[0])
 
-    @_rpc
-    async def state(self, token: bytes, incarnation: int, number: int) -> Any:
-        found = self._get(token, incarnation, number)
-        return self.recovery.void() if found is None else await self._control.state(found[1])
+    @_on_handle
+    async def state(self, session: Session, handle: Handle) -> dict[str, NDArray[Any]] | Void:
+        return await self.recovery.in_thread(self.recovery.host.state, handle)
 
-    @_rpc
-    async def load_state(self, token: bytes, incarnation: int, number: int, state: Mapping[str, Any]) -> Any:
-        found = self._get(token, incarnation, number)
-        return self.recovery.void() if found is None else await self._control.load_state(found[1], state)
+    @_on_handle
+    async def load_state(self, session: Session, handle: Handle, state: Mapping[str, Any]) -> Void | None:
+        return await self._control.load_state(handle, state)

@@ -31,7 +31,7 @@ class ApplyHandler:
         self._may_wait = may_wait
 
     async def judge(
-        self, caller: tuple[Session, Handle] | None, token: bytes, offers: bytes, held: Sequence[Any]
+        self, caller: tuple[Session, Handle] | None, token: bytes, offers: bytes, held: Sequence[Failure | Void | None]
     ) -> PackedAnswers | Void:
         """Judge a batch of offers from one handle.
 
@@ -49,13 +49,13 @@ class ApplyHandler:
             UnavailableError: they have been judged, and the round could not be saved.
         """
         recovery, incarnation, writer = self._recovery, self._recovery.incarnation, self._recovery.writer
-        for answer in held:
-            if type(answer) is Void:
+        for reply in held:
+            if isinstance(reply, Void):
                 if caller is not None:
-                    recovery.roll_back(answer.reason)  # a shard has restarted unnoticed, and its rows are gone
+                    recovery.roll_back(reply.reason)  # a shard has restarted unnoticed, and its rows are gone
                 return recovery.void()
-            if type(answer) is Failure:
-                raise answer.error
+            if isinstance(reply, Failure):
+                raise reply.error
         if caller is None:
             return recovery.void()
         answers: list[Judged | Failure | Void] = []
@@ -68,7 +68,7 @@ class ApplyHandler:
         if writer is not None and not await writer.save():
             is_saved = [version <= writer.version for version in versions]
             answers = [answer if saved else recovery.void() for answer, saved in zip(answers, is_saved, strict=True)]
-        return recovery.void() if all(type(answer) is Void for answer in answers) else pack_judged(answers)
+        return recovery.void() if all(isinstance(answer, Void) for answer in answers) else pack_judged(answers)
 
     def withdraw(self, session: Session, number: int) -> None:
         """Cancel an offer: end its wait for memory, or refuse it when it arrives."""
@@ -81,12 +81,8 @@ class ApplyHandler:
 
     async def _judge(self, session: Session, handle: Handle, offer: Offer) -> tuple[Judged | Failure | Void, int]:
         """Judge a gradient; return the answer, and the version of the round that has it."""
-        recovery, host, options, incarnation = (
-            self._recovery,
-            self._recovery.host,
-            offer.options,
-            self._recovery.incarnation,
-        )
+        recovery, options = self._recovery, offer.options
+        host, incarnation = recovery.host, recovery.incarnation
         parts: Any = offer.parts  # the host treats them as checked gradients; our reducers read them
         pin = recovery.shards.offered(offer.key, offer.shards)
         serial, number = host.round.serial, offer.key[1]
@@ -99,7 +95,7 @@ class ApplyHandler:
             if self._may_wait:
                 deadline = session.waiting[number] = Deadline(options.timeout)
                 applied = await recovery.in_thread(_apply, host, handle, parts, options, deadline)
-                if type(applied) is Void:
+                if isinstance(applied, Void):
                     return applied, _NO_VERSION
             else:
                 applied = _apply(host, handle, parts, options, None)

@@ -1,4 +1,4 @@
-"""The coordinator's side of control operations, membership and snapshots."""
+"""The coordinator's side of control operations and snapshots."""
 
 from __future__ import annotations
 
@@ -11,18 +11,15 @@ from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import Deadline
 from gradquorum.targets.ray.coordinator.committed import offered_in
-from gradquorum.targets.ray.coordinator.leases import Leases
 from gradquorum.targets.ray.coordinator.recovery import Recovery
-from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.protocol.messages import Published, Void, WorkerProgress
 
 
 class ControlHandler:
     """Serves the calls other than applies and takes. Only the coordinator's event loop calls this."""
 
-    def __init__(self, recovery: Recovery, leases: Leases) -> None:
+    def __init__(self, recovery: Recovery) -> None:
         self._recovery = recovery
-        self._leases = leases
 
     async def run(self, handle: Handle, operation: Operation[Any]) -> Any:
         """Run a control operation. Some also concern the rollback point or the shards' tables."""
@@ -50,14 +47,6 @@ class ControlHandler:
             raise
         return Published(published, recovery.binding.stamp)
 
-    async def join_worker(self, session: Session, handle: Handle, worker: Worker) -> bool:
-        self._recovery.host.round.join(handle, worker)
-        return self._leases.join(session, worker)
-
-    async def watch_worker(self, handle: Handle, worker: Worker, call: list[Any]) -> None:
-        self._recovery.host.round.join(handle, worker)
-        self._leases.watch(worker, call[0])
-
     async def _progress(self, handle: Handle, worker: Worker) -> WorkerProgress | Void:
         round_ = self._recovery.host.round
         sequence, snapshot = round_.last_sequence(handle, worker), round_.snapshot(handle)
@@ -68,9 +57,6 @@ class ControlHandler:
         progress = WorkerProgress(sequence, undelivered, self._recovery.incarnation)
         writer = self._recovery.writer
         return progress if writer is None or await writer.wait_for_write() else self._recovery.void()
-
-    async def state(self, handle: Handle) -> Any:
-        return await self._recovery.in_thread(self._recovery.host.state, handle)
 
     async def load_state(self, handle: Handle, state: Mapping[str, Any]) -> Void | None:
         incarnation = self._recovery.incarnation

@@ -10,7 +10,7 @@ import logging
 import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
-from typing import Any
+from typing import Any, TypeVar, TypeVarTuple
 
 from gradquorum.core.errors import GradQuorumError, UnavailableError
 from gradquorum.core.host.host import RoundHost
@@ -27,6 +27,9 @@ from gradquorum.targets.ray.coordinator.sessions import Session
 from gradquorum.targets.ray.protocol.messages import Key, Void
 from gradquorum.targets.ray.tables import ShardTables
 from gradquorum.targets.status import RoundStatus
+
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 
 _RETRY_SECONDS = 0.1
 _RETRIES_PER_LOOKUP = 10
@@ -313,7 +316,7 @@ class Recovery:
         """Roll back if a shard has died or restarted. Called when a call to one has failed."""
         calls = [actor.rollback_point.remote() for actor in self._actors]
         incarnation = self.incarnation
-        answers = await asyncio.gather(*[_awaited(call) for call in calls], return_exceptions=True)
+        answers = await asyncio.gather(*calls, return_exceptions=True)
         if any(getattr(answer, "incarnation", None) != incarnation for answer in answers):
             if incarnation == self.incarnation:
                 self.roll_back("a shard has died or was restarted")
@@ -335,8 +338,8 @@ class Recovery:
                 committed.mark_recorded(deliveries)
             return is_saved
         calls = [actor.record.remote(recorded) for actor in self._actors]
-        answers = await asyncio.gather(*[_awaited(call) for call in calls], return_exceptions=True)
-        if any(type(answer) is Void or isinstance(answer, BaseException) for answer in answers):
+        answers = await asyncio.gather(*calls, return_exceptions=True)
+        if any(isinstance(answer, (Void, BaseException)) for answer in answers):
             if recorded.incarnation == self.incarnation:
                 self.roll_back("a shard has died or was restarted")
             await self.ready()  # beginning an incarnation records the state, too
@@ -350,7 +353,7 @@ class Recovery:
         """Return the answer to a call about an incarnation that is over."""
         return Void(self.reason)
 
-    async def in_thread(self, call: Callable[..., Any], *arguments: Any) -> Any:
+    async def in_thread(self, call: Callable[[*Ts], T], *arguments: *Ts) -> T | Void:
         """Run a blocking call in a thread. Return `Void` if it fails because the incarnation has ended."""
         incarnation = self.incarnation
         try:
@@ -420,10 +423,6 @@ class Recovery:
         task.add_done_callback(self._tasks.discard)
 
 
-async def _awaited(call: Any) -> Any:
-    return await call
-
-
 async def _ignore_death(call: Any) -> None:
     from ray.exceptions import RayActorError
 
@@ -432,4 +431,4 @@ async def _ignore_death(call: Any) -> None:
 
 
 async def _gather(calls: Sequence[Any]) -> list[Any]:
-    return list(await asyncio.gather(*[_awaited(call) for call in calls]))
+    return list(await asyncio.gather(*calls))

@@ -126,9 +126,9 @@ class Shards:
         except RayActorError as error:
             raise UnavailableError(f"a shard has died: {error}") from error
         for answer in answers:
-            if type(answer) is Failure:
+            if isinstance(answer, Failure):
                 raise answer.error
-            if type(answer) is Void:
+            if isinstance(answer, Void):
                 raise UnavailableError(answer.reason)
         return answers
 

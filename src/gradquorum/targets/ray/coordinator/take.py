@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import functools
 from collections.abc import Mapping
-from typing import Any
 
 from gradquorum.core.rounds.records import Batch
 from gradquorum.core.rounds.waiters import Handle, Ticket
@@ -46,7 +45,7 @@ class TakeQueue:
         self._recovery.host.round.enqueue(ticket)
         session.takes[take] = Take(ticket, decided, Deadline(timeout), self._recovery.incarnation)
 
-    async def wait(self, token: bytes, number: int) -> Any:
+    async def wait(self, token: bytes, number: int) -> Detached | Void | None:
         """Wait for a queued take; return None if it is withdrawn or cancelled."""
         session = self._sessions.get(token)
         take = None if session is None else session.takes.get(number)

@@ -23,6 +23,7 @@ from gradquorum.targets.ray.protocol.parameters import (
     Order,
     RatesWanted,
     TableStatus,
+    UpdateAnswer,
     UpdateRequest,
     Version,
 )
@@ -50,7 +51,7 @@ class UpdateHandler:
 
     async def update(
         self, session: Session, handle: Handle, number: int, request: UpdateRequest
-    ) -> Update | Published | RatesWanted | Void | None:
+    ) -> UpdateAnswer | Void:
         """Wait for a round, and have the shards apply it. After None the chief begins again with another number."""
         recovery, incarnation, key = self._recovery, self._recovery.incarnation, (session.token, number)
         last = self._binding.status.last_update
@@ -64,7 +65,7 @@ class UpdateHandler:
             return recovery.void()
         self._whole()
         self._takes.enqueue(session, handle, number, request.num_required, request.timeout, False)
-        detached: Detached | Void | None = await self._takes.wait(session.token, number)
+        detached = await self._takes.wait(session.token, number)
         if not isinstance(detached, Detached):
             return detached
         if request.members is None or request.step not in (None, detached.step):
@@ -79,13 +80,12 @@ class UpdateHandler:
 
         if request.waits:
             return await apply(None)
-        sent: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        sent: asyncio.Future[Published] = asyncio.get_running_loop().create_future()
         made: asyncio.Future[Any] = asyncio.ensure_future(apply(sent))
         self._under_way.add(made)
         made.add_done_callback(self._forget)
         await asyncio.wait([made, sent], return_when=asyncio.FIRST_COMPLETED)
-        answer: Update | Published | Void | None = (made if made.done() else sent).result()
-        return answer
+        return made.result() if made.done() else sent.result()
 
     def _forget(self, made: asyncio.Future[Any]) -> None:
         """Drop an update that has ended. If it has failed, the tables are lost, and the next call says so."""
@@ -209,12 +209,12 @@ class UpdateHandler:
                 answers.append(await pending)
             except RayActorError as error:
                 answers.append(Void(str(error)))
-        if incarnation == recovery.incarnation and any(type(answer) is Void for answer in answers):
+        if incarnation == recovery.incarnation and any(isinstance(answer, Void) for answer in answers):
             recovery.roll_back("a shard has died or was restarted")
         if incarnation != recovery.incarnation:
             return None
         for answer in answers:
-            if type(answer) is Failure:
+            if isinstance(answer, Failure):
                 raise answer.error
         return answers
 

@@ -131,7 +131,7 @@ def pack_judged(answers: list[Judged | Failure | Void]) -> PackedAnswers:
     return _encode(packed)
 
 
-def unpack_judged(packed: PackedAnswers) -> list[Any]:
+def unpack_judged(packed: PackedAnswers) -> list[Judged | Failure | Void]:
     """Deserialize the result of `pack_judged`. If all answers are `Void`, the coordinator sends one `Void` instead."""
     if not isinstance(packed, bytes):
         return packed

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from gradquorum.tables.folder import History
 from gradquorum.tables.optimizers import RowOptimizer
 from gradquorum.tables.table import TableLayout
-from gradquorum.targets.ray.protocol.messages import Plan, RollbackPoint, Stamp, TakeKey
+from gradquorum.targets.ray.protocol.messages import Plan, Published, RollbackPoint, Stamp, TakeKey
 from gradquorum.targets.store import Update
 
 Layout = dict[str, TableLayout]
@@ -75,6 +75,10 @@ class RatesWanted(NamedTuple):
     """The answer to a request without the learning rates of its round's step. The round waits for the next request."""
 
     step: int
+
+
+UpdateAnswer = Update | Published | RatesWanted | None
+"""None if the round was from before a load."""
 
 
 class Order(NamedTuple):
