@@ -229,7 +229,6 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
     """
 
     _member: SparseSpec
-    _apply_method = "apply_indexed_slices_grad"
 
     def __init__(
         self,
@@ -393,6 +392,9 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
         """
         return SparseWorker(self, name)
 
+    def _receive(self, gradient: Any, /, **options: Any) -> ApplyReceipt:
+        return self.apply_indexed_slices_grad(gradient, **options)
+
     def _build(self, merged: Merged) -> SparseGradient:
         return build_sparse(self._member, merged.members[0], merged)
 
@@ -420,7 +422,6 @@ class ConditionalAccumulator(ConditionalAccumulatorBase[NDArray[Any]]):
     """
 
     _member: DenseSpec
-    _apply_method = "apply_grad"
 
     def __init__(
         self,
@@ -488,6 +489,9 @@ class ConditionalAccumulator(ConditionalAccumulatorBase[NDArray[Any]]):
             ClosedError: this handle is closed.
         """
         return DenseWorker(self, name)
+
+    def _receive(self, gradient: Any, /, **options: Any) -> ApplyReceipt:
+        return self.apply_grad(gradient, **options)
 
     def _build(self, merged: Merged) -> NDArray[Any]:
         array: NDArray[Any] = merged.members[0]

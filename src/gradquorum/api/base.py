@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
+from gradquorum.api.receiver import AbstractReceiver
 from gradquorum.core.errors import (
     CancelledError,
     ClosedError,
@@ -71,7 +72,7 @@ def _after_fork() -> None:
 os.register_at_fork(after_in_child=_after_fork)
 
 
-class AbstractAccumulator(ABC, Generic[R]):
+class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
     """A handle on a round whose takes return an `R`.
 
     Threads: all methods may be called from any number of threads. A handle on a server's round attaches again where it

@@ -59,8 +59,6 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
         (array([[3.]], dtype=float32), array([2., 0.], dtype=float32), 2)
     """
 
-    _apply_method = "apply"
-
     def __init__(
         self,
         members: Mapping[str, AbstractSpec],
@@ -166,6 +164,9 @@ class AccumulatorGroup(AbstractAccumulator[GroupGradient]):
             ClosedError: this handle is closed.
         """
         return GroupWorker(self, name)
+
+    def _receive(self, gradient: Any, /, **options: Any) -> ApplyReceipt:
+        return self.apply(gradient, **options)
 
     def _build(self, merged: Merged) -> GroupGradient:
         members = {

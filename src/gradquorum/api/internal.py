@@ -9,9 +9,11 @@ from __future__ import annotations
 import concurrent.futures
 import contextlib
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from gradquorum.api.base import AbstractAccumulator
+from gradquorum.api.receiver import AbstractReceiver
+from gradquorum.api.workers import AbstractWorker
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_timeout
 from gradquorum.core.inputs.slices import check_group
@@ -20,6 +22,9 @@ from gradquorum.core.rounds.records import Merged
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.tables.settings import TableSpec
 from gradquorum.targets.interface import AbstractTarget
+
+if TYPE_CHECKING:
+    from gradquorum.api.parameters import Parameters
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -32,17 +37,15 @@ def spec_of(accumulator: AbstractAccumulator[Any]) -> RoundSpec:
 
 def member_of(accumulator: object) -> SparseSpec | DenseSpec | None:
     """Return the spec of the only member of an accumulator, or of its worker; None for any other object."""
-    return getattr(accumulator, "_member", None)
+    return accumulator._member if isinstance(accumulator, AbstractReceiver) else None
 
 
-def members_of(accumulator: Any) -> Mapping[str, SparseSpec | DenseSpec]:
+def members_of(accumulator: object) -> Mapping[str, SparseSpec | DenseSpec]:
     """Return the members of the round that `offer` would reach through this object; none if it would reach none."""
-    for holder in ("_worker", "_accumulator"):  # a worker of a `SyncReplicas` has a worker, which has an accumulator
-        accumulator = getattr(accumulator, holder, accumulator)
-    return accumulator._spec.members if isinstance(accumulator, AbstractAccumulator) else {}
+    return accumulator._spec.members if isinstance(accumulator, AbstractReceiver) else {}
 
 
-def tables_of(parameters: Any) -> dict[str, TableSpec]:
+def tables_of(parameters: Parameters) -> dict[str, TableSpec]:
     """Return the shape and dtype of each table of `Parameters`, or of a handle of them."""
     return dict(parameters._tables)
 
@@ -59,26 +62,22 @@ def with_target(accumulator: AbstractAccumulator[Any], target: object) -> Any:
     return view
 
 
-def offer(accumulator: Any, gradient: Any, options: Mapping[str, Any]) -> ApplyReceipt:
+def offer(accumulator: object, gradient: Any, options: Mapping[str, Any]) -> ApplyReceipt:
     """Offer a gradient, given as one object, to an accumulator, a group, or a worker of one or of a `SyncReplicas`.
-
-    Each of these classes names its method for that in `_apply_method`.
 
     Raises:
         InvalidArgumentError: it is none of these, or as for its own method. Nothing has changed.
     """
-    method = getattr(accumulator, "_apply_method", None)
-    if method is None:
+    if not isinstance(accumulator, AbstractReceiver):
         raise InvalidArgumentError(
             f"accumulator: expected an accumulator, a group or a worker of one, got {type(accumulator).__name__}"
         )
-    if method != "apply" and isinstance(gradient, Mapping):
+    if accumulator._member is not None and isinstance(gradient, Mapping):
         raise InvalidArgumentError(
             f"accumulator: expected a group, or a worker of one, for a mapping, got {type(accumulator).__name__}; "
             "give the gradient itself"
         )
-    receipt: ApplyReceipt = getattr(accumulator, method)(gradient, **options)
-    return receipt
+    return accumulator._receive(gradient, **options)
 
 
 def apply_quietly(
@@ -89,10 +88,9 @@ def apply_quietly(
     return group._apply(checked, local_step, worker, None, weight, True, None, warn_stale=False)
 
 
-def begin_at(worker: Any, step: int) -> int:
+def begin_at(worker: AbstractWorker, step: int) -> int:
     """Do what a worker's `begin` does, given the published step, which saves asking for it."""
-    begun: int = worker._begin_at(step)
-    return begun
+    return worker._begin_at(step)
 
 
 def close_training(accumulator: AbstractAccumulator[Any]) -> int:

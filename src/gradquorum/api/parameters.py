@@ -11,7 +11,6 @@ from numpy.typing import NDArray
 
 from gradquorum.api.autosave import Autosave, wait_for_dropped
 from gradquorum.api.groups import AccumulatorGroup
-from gradquorum.api.internal import check_take, spec_of, target_of
 from gradquorum.core.errors import InvalidArgumentError, ParametersClosedError, ResourceExhaustedError, UnavailableError
 from gradquorum.core.inputs.arguments import check_choice, check_count, check_timeout
 from gradquorum.core.inputs.arrays import as_integer
@@ -95,7 +94,7 @@ class Parameters:
         evict_after: int | Mapping[str, int | None] | None = None,
     ) -> None:
         _check_group(group)
-        tables = settings.check_tables(spec_of(group).members)
+        tables = settings.check_tables(group._spec.members)
         optimizers, inits = settings.check_optimizers(tables, optimizer), settings.check_inits(tables, init)
         seed = as_integer("seed", seed)
         keyings = settings.check_keyings(tables, init, seed, admit_after, evict_after)
@@ -110,9 +109,9 @@ class Parameters:
             check_names(tables)
             wait_for_dropped()
             os.makedirs(folder, exist_ok=True)
-        checked = settings.Settings(tables, optimizers, max_norm, folder, spec_of(group).options, keyings)
+        checked = settings.Settings(tables, optimizers, max_norm, folder, group._spec.options, keyings)
         with memory_for("the tables and the optimizer's state"):
-            store = target_of(group).make_store(checked)
+            store = group._target.make_store(checked)
             is_saved = store.start(inits, seed)
         self._attach(tables, store.reader)
         self._store: AbstractStore | None = store
@@ -228,7 +227,7 @@ class Parameters:
             held back, like the handlers of other signals.
         """
         store, autosave = self._open_store("update"), self._autosave
-        num_required, timeout = check_take(self._group, num_required, False), check_timeout(timeout)
+        num_required, timeout = self._group._check_take(num_required, False), check_timeout(timeout)
         [acquired] = try_acquire(self._updating)
         if not acquired:
             raise InvalidArgumentError("update: expected one at a time, and another one is at work")

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from typing import Any, NoReturn, Self, SupportsFloat, cast
+from typing import Any, NoReturn, Self, SupportsFloat
 
 from gradquorum.api.base import AbstractAccumulator
+from gradquorum.api.receiver import AbstractReceiver
 from gradquorum.core.errors import ClosedError, InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_worker
 from gradquorum.core.inputs.slices import check_group, check_slices
@@ -18,7 +19,7 @@ from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 _logger = logging.getLogger("gradquorum")
 
 
-class AbstractWorker:
+class AbstractWorker(AbstractReceiver):
     """A worker of an accumulator or group. It numbers its gradients, so that a retry never counts twice.
 
     Use a handle from one thread at a time, and only one per name: a newer one continues the numbering, so gradients
@@ -30,7 +31,7 @@ class AbstractWorker:
     """
 
     def __init__(self, accumulator: AbstractAccumulator[Any], name: int | str) -> None:
-        self._accumulator = accumulator
+        self._accumulator, self._spec, self._member = accumulator, accumulator._spec, accumulator._member
         self._name = name = check_worker(name)
         self._target = accumulator._target
         """The one over which it joined. In a forked child the accumulator has another."""
@@ -149,11 +150,7 @@ class AbstractWorker:
 class SparseWorker(AbstractWorker):
     """A worker of a `SparseConditionalAccumulator`."""
 
-    _apply_method = "apply_indexed_slices_grad"
-
-    def __init__(self, accumulator: AbstractAccumulator[Any], name: int | str) -> None:
-        super().__init__(accumulator, name)
-        self._member = cast(SparseSpec, accumulator._spec.members[""])
+    _member: SparseSpec
 
     def apply_grad(
         self,
@@ -195,15 +192,14 @@ class SparseWorker(AbstractWorker):
         gradient, _ = check_slices(self._member, "", grad, 0)
         return self._judged(self._offer((gradient,), weight, copy, timeout))
 
+    def _receive(self, gradient: Any, /, **options: Any) -> ApplyReceipt:
+        return self.apply_indexed_slices_grad(gradient, **options)
+
 
 class DenseWorker(AbstractWorker):
     """A worker of a `ConditionalAccumulator`."""
 
-    _apply_method = "apply_grad"
-
-    def __init__(self, accumulator: AbstractAccumulator[Any], name: int | str) -> None:
-        super().__init__(accumulator, name)
-        self._member = cast(DenseSpec, accumulator._spec.members[""])
+    _member: DenseSpec
 
     def apply_grad(
         self, grad: Any, *, weight: SupportsFloat = 1.0, copy: bool = True, timeout: float | None = None
@@ -211,15 +207,15 @@ class DenseWorker(AbstractWorker):
         """Offer a gradient computed on the parameters of `step`."""
         return self._judged(self._offer((check_dense(self._member, "", grad),), weight, copy, timeout))
 
+    def _receive(self, gradient: Any, /, **options: Any) -> ApplyReceipt:
+        return self.apply_grad(gradient, **options)
+
 
 class GroupWorker(AbstractWorker):
     """A worker of an `AccumulatorGroup`."""
 
-    _apply_method = "apply"
-
     def __init__(self, group: AbstractAccumulator[Any], name: int | str) -> None:
-        super().__init__(group, name)
-        self._members = group._spec.members
+        super().__init__(group, name)  # its argument has another name
 
     def apply(
         self,
@@ -230,4 +226,7 @@ class GroupWorker(AbstractWorker):
         timeout: float | None = None,
     ) -> ApplyReceipt:
         """Offer a gradient with a part for each member, computed on the parameters of `step`."""
-        return self._judged(self._offer(check_group(self._members, gradients), weight, copy, timeout))
+        return self._judged(self._offer(check_group(self._spec.members, gradients), weight, copy, timeout))
+
+    def _receive(self, gradient: Any, /, **options: Any) -> ApplyReceipt:
+        return self.apply(gradient, **options)

@@ -11,7 +11,9 @@ from typing import Any, Self, SupportsFloat, cast
 
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.internal import begin_at, offer, spec_of, target_of
+from gradquorum.api.receiver import AbstractReceiver
 from gradquorum.api.turns import turn
+from gradquorum.api.workers import AbstractWorker
 from gradquorum.core.errors import (
     CancelledError,
     ClosedError,
@@ -31,7 +33,7 @@ _POLL_SECONDS = 0.5
 _logger = logging.getLogger("gradquorum")
 
 
-class ReplicaWorker:
+class ReplicaWorker(AbstractReceiver):
     """A worker of a `SyncReplicas`. Use it from one thread, in a ``with`` block; at its end the worker leaves.
 
     If the training is closed, the ``with`` block ends without an exception. Any other exception is raised as usual, and
@@ -42,8 +44,6 @@ class ReplicaWorker:
     repeats the step. To count for the quorum without rows, call ``apply({})`` in a group, else ``apply(([], []))``.
     """
 
-    _apply_method = "apply"
-
     def __init__(
         self,
         group: AbstractAccumulator[Any],
@@ -53,8 +53,8 @@ class ReplicaWorker:
         before_step: Callable[[int, float | None], None] = lambda worker, timeout: None,
         on_leave: Callable[[int], None] = lambda worker: None,
     ) -> None:
-        self._group = group
-        self._worker: Any = group.worker(worker)  # type: ignore[attr-defined]  # every concrete subclass has it
+        self._group, self._spec = group, spec_of(group)
+        self._worker: AbstractWorker = group.worker(worker)  # type: ignore[attr-defined]  # all subclasses have it
         self._max_per_worker = max_per_worker
         self._report, self._before_step, self._on_leave = report, before_step, on_leave
         self._num_applied = 0
@@ -72,14 +72,12 @@ class ReplicaWorker:
     @property
     def name(self) -> int:
         """The worker's number."""
-        number: int = self._worker.name
-        return number
+        return cast(int, self._worker.name)
 
     @property
     def step(self) -> int:
         """The step of the parameters that this worker computes on, as returned by the last `begin`."""
-        step: int = self._worker.step
-        return step
+        return self._worker.step
 
     def begin(self, *, timeout: float | None = None) -> int:
         """Wait until there are parameters to compute on, remember their step, and return it.
@@ -115,7 +113,7 @@ class ReplicaWorker:
         if self._wait_for is not None and os.getpid() == self._process:  # in a forked child `begin` raises
             published = self._wait(self._wait_for, deadline)
             self._wait_for = None
-        return cast(int, self._worker.begin()) if published is None else begin_at(self._worker, published)
+        return self._worker.begin() if published is None else begin_at(self._worker, published)
 
     def _wait(self, step: int, deadline: Deadline) -> int | None:
         """Wait until a step is published and return the published one; None if the round needs a gradient before."""
@@ -191,6 +189,9 @@ class ReplicaWorker:
         self._wait_for = self._next_step(receipt)
         return receipt
 
+    def _receive(self, gradient: Any, /, **options: Any) -> ApplyReceipt:
+        return self.apply(gradient, **options)
+
     def _offer(self, gradient: Any, options: dict[str, Any]) -> ApplyReceipt:
         while True:
             with contextlib.suppress(GradientsLostError):  # of earlier ones; `begin` finds out if they are needed
@@ -207,7 +208,7 @@ class ReplicaWorker:
             self._num_applied += 1
             return step + 1 if self._num_applied >= self._max_per_worker else None
         if status is ApplyStatus.REFUSED:  # by the open round or, if it was late, by the deferred gradients
-            return step if receipt.lag > spec_of(self._group).policy.max_lag else step + 1
+            return step if receipt.lag > self._spec.policy.max_lag else step + 1
         return None
 
     @contextlib.contextmanager
