@@ -1,7 +1,6 @@
 """`gradquorum demo --ray`: the word vectors, trained by actors."""
 
 import contextlib
-import sys
 
 import numpy as np
 import pytest
@@ -13,11 +12,7 @@ from gradquorum.cli.demo.training import Examples, Settings, Training
 from gradquorum.core.errors import parameters_lost
 from tests.support import TEXT
 
-pytestmark = [
-    pytest.mark.ray,
-    pytest.mark.slow,
-    pytest.mark.skipif(sys.platform != "linux", reason="the counts of stale gradients are in shared memory"),
-]
+pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
 SETTINGS = Settings(workers=3, required=3, dim=8, batch_size=128)
 

@@ -8,7 +8,7 @@ from itertools import islice
 import numpy as np
 import pytest
 
-import gradquorum as gq
+from gradquorum.api.workers import GroupWorker
 from gradquorum.cli.demo import model
 from gradquorum.cli.demo.corpus import Corpus, TextError, python_documentation
 from gradquorum.cli.demo.model import Batch, NegativeSampler, WordVectors
@@ -209,54 +209,22 @@ def test_training_when_done_has_lowered_the_loss_on_pairs_it_never_saw(examples)
     assert training.held_out_loss() < before - 0.1
 
 
-class InTurn:
-    """A group whose workers apply in a given order, round after round."""
+def test_training_when_all_are_required_gives_the_same_bits_for_every_order_of_arrival(examples, monkeypatch):
+    tables, apply, changed = [], GroupWorker.apply, threading.Condition()
 
-    def __init__(self, group: gq.AccumulatorGroup, order: list[int]) -> None:
-        self._group = group
-        self._order = order
-        self._num_applied = 0
-        self._changed = threading.Condition()
+    def apply_in_turn(worker, gradients, **options):
+        with changed:
+            # After the seventh and last step, not all may come.
+            assert changed.wait_for(lambda: len(arrivals) >= 21 or order[len(arrivals) % 3] == worker.name, timeout=60)
+            arrivals.append(worker.name)
+            changed.notify_all()
+            return apply(worker, gradients, **options)
 
-    def __getattr__(self, name):
-        return getattr(self._group, name)
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, *exception):
-        self._group.close()
-
-    def close(self, for_all):
-        self._group.close(for_all)
-        with self._changed:
-            self._changed.notify_all()
-
-    def _turn(self) -> int:
-        return self._order[self._num_applied % len(self._order)]
-
-    def worker(self, index):
-        worker = self._group.worker(index)
-        apply = worker.apply
-
-        def apply_in_turn(gradients):
-            with self._changed:
-                assert self._changed.wait_for(lambda: self._turn() == index or self._group.closed, timeout=60)
-                receipt = apply(gradients)
-                self._num_applied += 1
-                self._changed.notify_all()
-                return receipt
-
-        worker.apply = apply_in_turn
-        return worker
-
-
-def test_training_when_all_are_required_gives_the_same_bits_for_every_order_of_arrival(examples):
-    tables = []
+    monkeypatch.setattr(GroupWorker, "apply", apply_in_turn)
     for order in ([0, 1, 2], [2, 1, 0]):
-        training = Training(examples, settings(required=3))
-        training._group = InTurn(training._group, order)
+        training, arrivals = Training(examples, settings(required=3)), []
         training.run(num_pairs=20 * 128)
+        assert arrivals[:21] == 7 * order
         tables.append(training.vectors.input)
     np.testing.assert_array_equal(*tables)
 

@@ -91,6 +91,7 @@ def launch_workers(
         Exception: whatever a worker failed with. All threads and processes have ended by then.
     """
     failures: list[BaseException] = []
+    departures: list[BaseException] = []
     results: list[Any] = []
 
     def close() -> None:
@@ -112,14 +113,16 @@ def launch_workers(
             if seconds is not None:
                 timer.start()
             yield results
-        except gq.GradQuorumError:
-            if not failures:  # else it follows from the first failure
+        except gq.GradQuorumError as error:
+            if isinstance(error, gq.UnavailableError) and error.left:  # a worker has died, and its failure says how
+                departures.append(error)
+            elif not failures:  # else it follows from the first failure
                 raise
         finally:
             timer.cancel()
             close()
-    if failures:
-        raise failures[0]
+    if failures or departures:
+        raise (failures or departures)[0]
     results += [future.result() for future in futures] if place is None else futures[0].result()
 
 

@@ -12,7 +12,6 @@ from dataclasses import dataclass, replace
 from typing import Any, Literal, Self
 
 import numpy as np
-import numpy.typing as npt
 
 import gradquorum as gq
 from gradquorum.cli.demo import model
@@ -81,14 +80,14 @@ class Examples:
         return cls(corpus, pairs[num_held_out:], sampler, sampler.batch(pairs[:num_held_out], rng))
 
 
-@dataclass
+@dataclass(frozen=True)
 class Progress:
-    """Counters of a running training."""
+    """How far a training has got."""
 
     steps: int = 0
     pairs: int = 0
     words: float = 0.0  # of text gone through: the same share of an epoch as the pairs
-    accepted: int = 0  # gradients in the steps made
+    accepted: int = 0  # gradients that came in time
     stale: int = 0  # gradients dropped, because their step had been made without them
     seconds: float = 0.0
 
@@ -107,45 +106,32 @@ class Worker:
         settings: how to train.
         examples: of which it has every `settings.workers`-th.
         params: the tables, which the chief updates.
-        group: where its gradients go.
-        stale: for each worker, the gradients that came too late; each entry is written by its worker only.
+        sync: tells it when to compute, and takes its gradients.
     """
 
     index: int
     settings: Settings
     examples: Examples
     params: gq.Parameters
-    group: gq.AccumulatorGroup
-    stale: npt.NDArray[np.int64]
+    sync: gq.SyncReplicas
 
     def __call__(self) -> None:
         """Compute gradients for this worker's part of the pairs until the group is closed."""
-        with contextlib.suppress(gq.ClosedError, gq.CancelledError):
-            self._work()
-
-    def _work(self) -> None:
-        group = self.group
         part = self.examples.pairs[self.index :: self.settings.workers]
         rng = np.random.default_rng([self.settings.seed, self.index])
         batches = self.examples.sampler.batches(part, self.settings.batch_size, rng)
-        worker = group.worker(self.index)
-        batch = next(batches)
-        while True:
-            worker.begin()  # remembers the published step: the one of the tables read below
-            if self.index == self.settings.workers - 1:
-                self._straggle()
-            receipt = worker.apply(model.gradients(batch, self.params.lookup(batch.ids)))
-            if receipt:
-                batch = next(batches)
-                group.wait_published(receipt.step + 1)
-            else:  # stale: nothing is lost, the batch is tried again on the parameters that came instead
-                self.stale[self.index] += 1
-                group.wait_published(receipt.step)
+        with contextlib.suppress(gq.ClosedError, gq.CancelledError):
+            worker, batch = self.sync.worker(self.index), next(batches)
+            for _ in worker:  # waits for the tables of a step that this worker can still count for
+                if self.index == self.settings.workers - 1:
+                    self._straggle()
+                if worker.apply(model.gradients(batch, self.params.lookup(batch.ids))):
+                    batch = next(batches)  # else it was stale, and is tried again on the newer tables
 
     def _straggle(self) -> None:
         """Sleep, but not longer than the training lasts."""
         with contextlib.suppress(gq.DeadlineExceededError):
-            self.group.wait_published(_NEVER, timeout=self.settings.straggler)
+            self.sync.group.wait_published(_NEVER, timeout=self.settings.straggler)
 
 
 def make_group(num_words: int, dim: int, **options: Any) -> gq.AccumulatorGroup:
@@ -188,10 +174,8 @@ class Training:
             settings, batch_size=min(settings.batch_size, len(examples.pairs) // settings.workers)
         )
         self._place = place
-        self._stale = (np.zeros if place is None else gq.shared_table)((settings.workers,), np.int64)
-        self._group = make_group(
-            len(examples.corpus.words), settings.dim, engine=settings.engine, target=place or "local"
-        )
+        options = {"engine": settings.engine, "expected_workers": settings.workers, "max_per_worker": 1}
+        self._group = make_group(len(examples.corpus.words), settings.dim, target=place or "local", **options)
         self._params = make_parameters(self._group, settings.dim, settings.learning_rate, settings.seed)
 
     def __enter__(self) -> Self:
@@ -228,25 +212,21 @@ class Training:
         Raises:
             Exception: whatever a worker failed with. All threads and processes have ended by then.
         """
-        progress = Progress()
-        workers = [
-            Worker(index, self._settings, self._examples, self._params, self._group, self._stale)
-            for index in range(self._settings.workers)
-        ]
+        settings, progress = self._settings, Progress()
+        sync = gq.SyncReplicas(self._group, settings.required, num_workers=settings.workers, update=self._params)
+        workers = [Worker(index, settings, self._examples, self._params, sync) for index in range(settings.workers)]
         with launch_workers(workers, self._place, self._group, seconds):
             start = time.perf_counter()
             with contextlib.suppress(gq.ClosedError, gq.CancelledError):  # the time is over, or a worker has failed
-                while num_pairs is None or progress.pairs < num_pairs:
-                    self._account(self._params.update(self._settings.required).num_gradients, progress)
-                    progress.seconds = time.perf_counter() - start
+                while (num_pairs is None or progress.pairs < num_pairs) and sync.run(1):
+                    progress = self._progress(time.perf_counter() - start)
                     if on_step:
                         on_step(progress)
-        progress.seconds = time.perf_counter() - start
-        return progress
+        return replace(progress, seconds=time.perf_counter() - start)
 
-    def _account(self, num_gradients: int, progress: Progress) -> None:
-        progress.steps += 1
-        progress.accepted += num_gradients
-        progress.stale = int(self._stale.sum())
-        progress.pairs += num_gradients * self._settings.batch_size
-        progress.words = progress.pairs * self._examples.words_per_pair
+    def _progress(self, seconds: float) -> Progress:
+        stats = self._group.stats()
+        # Gradients of the next step may have come by now. If all are required, that must not decide the last step.
+        accepted = min(stats.accepted, stats.num_takes * self._settings.workers)
+        pairs = accepted * self._settings.batch_size
+        return Progress(stats.num_takes, pairs, pairs * self._examples.words_per_pair, accepted, stats.stale, seconds)
