@@ -198,3 +198,13 @@ def run_thread():
     yield start
     for call in calls:
         call.join()
+
+
+@pytest.fixture(scope="module")
+def by_value(request):
+    """Send the functions of a test module by value, so that the workers of a pool need not import pytest."""
+    import cloudpickle
+
+    cloudpickle.register_pickle_by_value(request.module)
+    yield
+    cloudpickle.unregister_pickle_by_value(request.module)

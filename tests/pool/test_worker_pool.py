@@ -11,7 +11,6 @@ import time
 import traceback
 import types
 
-import cloudpickle
 import numpy as np
 import pytest
 
@@ -20,16 +19,9 @@ from gradquorum.pool import schedule
 from tests.pool.support import is_first_time, living
 from tests.support import STRICT_PYTHON, TIMEOUT, wait_until
 
+pytestmark = pytest.mark.usefixtures("by_value")
 MEMBERS = {"emb": gq.SparseSpec("float32", (50, 2), "SUM")}
 OPTIONS = {"order": "worker", "max_per_worker": 1}
-
-
-@pytest.fixture(scope="module", autouse=True)
-def by_value():
-    """Workers need not import pytest."""
-    cloudpickle.register_pickle_by_value(sys.modules[__name__])
-    yield
-    cloudpickle.unregister_pickle_by_value(sys.modules[__name__])
 
 
 @pytest.fixture(scope="module")

@@ -13,7 +13,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import cloudpickle
 import numpy as np
 import pytest
 
@@ -28,18 +27,11 @@ from tests.torch.plain_loop import PlainLoop  # noqa: E402
 
 pytestmark = [
     pytest.mark.frameworks,
+    pytest.mark.usefixtures("by_value"),
     pytest.mark.skipif(sys.platform != "linux", reason="worker processes need Linux"),
     pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),
 ]
 BATCHES = list(torch.randint(30, (14, 6), generator=torch.Generator().manual_seed(0)))
-
-
-@pytest.fixture(scope="module", autouse=True)
-def by_value():
-    """Workers need not import pytest."""
-    cloudpickle.register_pickle_by_value(sys.modules[__name__])
-    yield
-    cloudpickle.unregister_pickle_by_value(sys.modules[__name__])
 
 
 @pytest.fixture(scope="module")

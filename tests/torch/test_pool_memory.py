@@ -7,7 +7,6 @@ import resource
 import sys
 from pathlib import Path
 
-import cloudpickle
 import pytest
 
 import gradquorum as gq
@@ -35,12 +34,10 @@ def loss_of(model, ids):
 
 
 @pytest.fixture(scope="module")
-def workers():
+def workers(by_value):
     """One pool for all tests, each of which puts its own table into the model."""
-    cloudpickle.register_pickle_by_value(sys.modules[__name__])  # so that the worker need not import pytest
     with gq.torch.WorkerPool(model := torch.nn.Module(), 1, batches_per_step=2) as pool:
         yield model, pool
-    cloudpickle.unregister_pickle_by_value(sys.modules[__name__])
 
 
 @pytest.fixture

@@ -5,7 +5,6 @@ import sys
 import types
 import warnings
 
-import cloudpickle
 import pytest
 
 import gradquorum as gq
@@ -26,17 +25,15 @@ EDGES, BATCHES, HELD_OUT = TRIPLES[:56, ::2].T, TRIPLES[:56].split(8), TRIPLES[5
 
 
 @pytest.fixture(scope="module", autouse=True)
-def libraries(tmp_path_factory):
-    """Compute in float64, and give pykeen a folder of its own. Workers need not import pytest."""
+def libraries(tmp_path_factory, by_value):
+    """Compute in float64, and give pykeen a folder of its own."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYSTOW_HOME", home := str(tmp_path_factory.mktemp("pystow")))
         with warnings.catch_warnings(action="ignore"):
             pytest.importorskip("pykeen.models"), pytest.importorskip("torch_geometric")
-        cloudpickle.register_pickle_by_value(sys.modules[__name__])
         torch.set_default_dtype(torch.float64)
         yield {"PYSTOW_HOME": home}
         torch.set_default_dtype(torch.float32)
-        cloudpickle.unregister_pickle_by_value(sys.modules[__name__])
 
 
 class Accumulation:
