@@ -8,7 +8,7 @@ from tests.support import accept, apply, assert_rows, assert_same_bits, column, 
 
 
 @pytest.mark.frameworks
-def test_i1_torch_gradients_are_applied_as_they_are(make):
+def test_torch_gradients_are_applied_as_they_are(make):
     torch = pytest.importorskip("torch")
     embedding = torch.nn.Embedding(10, 3, sparse=True)
     acc = make.sparse("float32", (10, 3), reduction_type="SUM")
@@ -27,7 +27,7 @@ def test_i1_torch_gradients_are_applied_as_they_are(make):
 
 
 @pytest.mark.parametrize("values", [np.zeros((0,), np.float32), np.zeros((0, 3), np.float32)])
-def test_i2_batch_of_nothing_but_padding_counts_as_one(make, values):
+def test_batch_of_nothing_but_padding_counts_as_one(make, values):
     acc = make.sparse("float32", (5, 3))
     assert acc.apply_grad([], values).num_accumulated == 1
     taken = acc.take_grad(1, timeout=0)
@@ -36,33 +36,33 @@ def test_i2_batch_of_nothing_but_padding_counts_as_one(make, values):
     assert taken.num_gradients == 1
 
 
-def test_i3_negative_id_never_wraps(make):
+def test_negative_id_never_wraps(make):
     acc = make.sparse("float32", (5, 1))
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=r"index of slice 0 is negative.*-1"):
         apply(acc, [-1, 2], [1, 2])
 
 
 @pytest.mark.parametrize("ids", [[2**40], np.array([2**40]), np.array([2**40], np.uint64), np.array([2**40], ">i8")])
-def test_i4_id_beyond_32_bits_is_right_in_every_type(make, ids):
+def test_id_beyond_32_bits_is_right_in_every_type(make, ids):
     acc = make.sparse("float32", None)
     acc.apply_grad(ids, column(1))
     assert_rows(acc.take_grad(1, timeout=0), [2**40], [1])
 
 
 @pytest.mark.parametrize("ids", [[7], np.array([7], np.int32), np.array([7], np.uint64), np.array([7], np.int8)])
-def test_i4_small_id_is_right_in_every_type(make, ids):
+def test_small_id_is_right_in_every_type(make, ids):
     acc = make.sparse("float32", None)
     acc.apply_grad(ids, column(1))
     assert_rows(acc.take_grad(1, timeout=0), [7], [1])
 
 
-def test_i5_slices_without_dense_shape_are_accepted(make):
+def test_slices_without_dense_shape_are_accepted(make):
     acc = make.sparse("float32", (5, 1))
     assert acc.apply_indexed_slices_grad(gq.IndexedSlices(column(1), np.array([2]), None))
 
 
 @pytest.mark.parametrize("form", ["strided", "fortran", "read_only", "big_endian"])
-def test_i6_values_of_any_layout_are_right(make, form):
+def test_values_of_any_layout_are_right(make, form):
     values = np.arange(6, dtype=np.float32).reshape(2, 3)
     given = {
         "strided": np.repeat(values, 2, axis=1)[:, ::2],
@@ -76,27 +76,27 @@ def test_i6_values_of_any_layout_are_right(make, form):
 
 
 @pytest.mark.parametrize("ids", [[3.7], np.array([3.7]), np.array([3.0], np.float32)])
-def test_i7_float_id_is_an_error_not_a_row(make, ids):
+def test_float_id_is_an_error_not_a_row(make, ids):
     acc = make.sparse("float32", (5, 1))
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError):
         acc.apply_grad(ids, column(1))
 
 
-def test_i8_float64_array_is_an_error_naming_both_dtypes_and_a_list_is_fine(make):
+def test_float64_array_is_an_error_naming_both_dtypes_and_a_list_is_fine(make):
     acc = make.sparse("float32", (5, 1))
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=r"float32.*float64"):
         acc.apply_grad([0], np.array([[1.0]]))
     assert acc.apply_grad([0], [[1.0]])
 
 
-def test_i9_grad_shape_of_other_columns_than_the_values_is_an_error(make):
+def test_grad_shape_of_other_columns_than_the_values_is_an_error(make):
     acc = make.sparse("float32", None)
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="expected values dim 1 to be 2, got 3"):
         acc.apply_grad([0], np.ones((1, 3), np.float32), [6, 2])
 
 
 @pytest.mark.parametrize("other", [{"dtype": "float64"}, {"shape": (6, 1)}, {"reduction_type": "SUM"}], ids=str)
-def test_i10_same_shared_name_with_another_spec_is_an_error_printing_both(make, other):
+def test_same_shared_name_with_another_spec_is_an_error_printing_both(make, other):
     spec = {"dtype": "float32", "shape": (5, 1), "reduction_type": "MEAN", "shared_name": make.shared_name()}
     first = make.sparse(**spec)
     with pytest.raises(gq.InvalidArgumentError) as caught:
@@ -107,7 +107,7 @@ def test_i10_same_shared_name_with_another_spec_is_an_error_printing_both(make, 
     assert first.num_accumulated() == 0
 
 
-def test_i11_result_of_one_is_a_gradient_for_another(make):
+def test_result_of_one_is_a_gradient_for_another(make):
     a, b = make.sparse("float32", None), make.sparse("float32", None)
     accept(a, [3, 1], np.array([[1, 2], [3, 4]], np.float32))
     assert b.apply_grad(*a.take_grad(1, timeout=0))
@@ -117,14 +117,14 @@ def test_i11_result_of_one_is_a_gradient_for_another(make):
     assert a.apply_indexed_slices_grad(gq.IndexedSlices(taken.values, taken.indices, taken.shape), local_step=None)
 
 
-def test_i12_empty_grad_shape_is_right_for_scalar_rows_without_constraint(make):
+def test_empty_grad_shape_is_right_for_scalar_rows_without_constraint(make):
     acc = make.sparse("float32", [])
     assert acc.apply_grad([2], np.ones(1, np.float32), [])
     np.testing.assert_array_equal(acc.take_grad(1, timeout=0).shape, [-1])
 
 
 @pytest.mark.slow
-def test_c1_applies_without_overlap_do_nothing_with_what_is_in_the_round(make, monkeypatch):
+def test_applies_without_overlap_do_nothing_with_what_is_in_the_round(make, monkeypatch):
     # What that means in seconds is for the benchmarks (`--only flat`).
     rng = np.random.default_rng(0)
     acc = make.sparse("float32", (2_000_000, 16))
@@ -139,7 +139,7 @@ def test_c1_applies_without_overlap_do_nothing_with_what_is_in_the_round(make, m
     assert acc.take_grad(64, timeout=0).num_gradients == 64
 
 
-def test_c2_applies_with_overlap_merge_each_row_a_bounded_number_of_times(make, monkeypatch):
+def test_applies_with_overlap_merge_each_row_a_bounded_number_of_times(make, monkeypatch):
     acc = make.sparse("float32", (20_000, 16))
     reducer, num_merged = reducer_class(acc.engine), 0
     compact = reducer.compact
@@ -158,7 +158,7 @@ def test_c2_applies_with_overlap_merge_each_row_a_bounded_number_of_times(make, 
     assert acc.take_grad(64, timeout=0).num_gradients == 64
 
 
-def test_h1_uint64_rows_are_exceptions_and_the_process_lives(make):
+def test_uint64_rows_are_exceptions_and_the_process_lives(make):
     acc = make.sparse("float32", (5, 1))
     for _ in range(2):
         with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=r"float32.*uint64"):
@@ -170,12 +170,12 @@ def test_h1_uint64_rows_are_exceptions_and_the_process_lives(make):
 @pytest.mark.parametrize(
     "shape", [(5, 2**62), (5, 2**31, 2**31), (None, 2**61), (5, 2**63 - 1), (None, 0, 2**62)], ids=str
 )
-def test_h2_row_beyond_2_to_the_63_bytes_is_refused_at_construction(make, shape):
+def test_row_beyond_2_to_the_63_bytes_is_refused_at_construction(make, shape):
     with pytest.raises(gq.InvalidArgumentError):
         make.sparse("float32", shape)
 
 
-def test_h2_ids_times_row_beyond_2_to_the_63_bytes_is_refused_before_any_allocation(make):
+def test_ids_times_row_beyond_2_to_the_63_bytes_is_refused_before_any_allocation(make):
     acc = make.sparse("float32", None, accumulate_dtype="float64")
     values = np.broadcast_to(np.float32(1), (4, 2**30, 2**28))
     for ids in ([0, 1, 2, 3], [3, 3, 1, 0]):
@@ -186,7 +186,7 @@ def test_h2_ids_times_row_beyond_2_to_the_63_bytes_is_refused_before_any_allocat
 
 
 @pytest.mark.parametrize("ids", [[0, 1], [1, 0], [1, 1]])
-def test_h2_values_beyond_the_memory_of_the_machine_are_a_memory_error_and_change_nothing(make, ids):
+def test_values_beyond_the_memory_of_the_machine_are_a_memory_error_and_change_nothing(make, ids):
     acc = make.sparse("float32", None)
     values = np.broadcast_to(np.float32(1), (2, 2**48))
     with unchanged(acc), pytest.raises(MemoryError):
@@ -194,7 +194,7 @@ def test_h2_values_beyond_the_memory_of_the_machine_are_a_memory_error_and_chang
     accept(acc, [0], [1.0], worker="w", sequence=0)
 
 
-def test_h2_rows_without_numbers_whose_merged_round_no_array_could_hold_are_refused(make):
+def test_rows_without_numbers_whose_merged_round_no_array_could_hold_are_refused(make):
     acc = make.sparse("float32", None)
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="beside one of 0"):
         acc.apply_grad(np.array([0]), np.empty((1, 0, 2**60), np.float32))
@@ -203,7 +203,7 @@ def test_h2_rows_without_numbers_whose_merged_round_no_array_could_hold_are_refu
     assert acc.take_grad(4, timeout=0).values.shape == (4, 0, 2**24)
 
 
-def test_h2_huge_dim_0_is_fine(make):
+def test_huge_dim_0_is_fine(make):
     acc = make.sparse("float32", (2**62, 3))
     accept(acc, [2**61], np.ones((1, 3), np.float32))
     taken = acc.take_grad(1, timeout=0)
@@ -212,7 +212,7 @@ def test_h2_huge_dim_0_is_fine(make):
 
 
 @pytest.mark.frameworks
-def test_i1_torch_bfloat16_and_views_are_right(make):
+def test_torch_bfloat16_and_views_are_right(make):
     torch = pytest.importorskip("torch")
     acc = make.sparse("bfloat16", (10, 2), reduction_type="SUM")
     values = torch.tensor([[1.5, 2.5], [3.5, 4.5]], dtype=torch.bfloat16, requires_grad=True)

@@ -22,7 +22,7 @@ from tests.support import (
 )
 
 
-def test_s1_plain_loop_says_why_instead_of_hanging(make):
+def test_plain_loop_says_why_instead_of_hanging(make):
     acc = make.sparse("float32", (5, 1))
     assert acc.apply_grad([0], column(1))
     acc.take_grad(1, timeout=0)
@@ -35,14 +35,14 @@ def test_s1_plain_loop_says_why_instead_of_hanging(make):
         assert words in str(caught.value)
 
 
-def test_s1_with_local_step_none_it_just_works(make):
+def test_plain_loop_with_local_step_none_just_works(make):
     acc = make.sparse("float32", (5, 1))
     for _ in range(3):
         assert acc.apply_grad([0], column(1), local_step=None)
         acc.take_grad(1, timeout=0)
 
 
-def test_s2_stale_gradient_has_a_receipt_and_is_counted(make):
+def test_stale_gradient_has_a_receipt_and_is_counted(make):
     acc = make.sparse("float32", (5, 1))
     acc.set_global_step(3)
     receipt = apply(acc, [0], [1.0], local_step=2)
@@ -52,14 +52,14 @@ def test_s2_stale_gradient_has_a_receipt_and_is_counted(make):
     assert caught.value.num_stale == 1
 
 
-def test_s3_stale_gradient_of_a_bad_id_is_an_error_all_the_same(make):
+def test_stale_gradient_of_a_bad_id_is_an_error_all_the_same(make):
     acc = make.sparse("float32", (5, 1))
     acc.set_global_step(3)
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="index is 77 exceeded 5"):
         apply(acc, [77], [1.0], local_step=2)
 
 
-def test_s4_step_lowered_is_a_warning_in_the_log(make, caplog):
+def test_step_lowered_is_a_warning_in_the_log(make, caplog):
     acc = make.sparse("float32", (5, 1))
     acc.set_global_step(5)
     with caplog.at_level(logging.WARNING, "gradquorum"):
@@ -68,7 +68,7 @@ def test_s4_step_lowered_is_a_warning_in_the_log(make, caplog):
     assert len(caplog.records) == 1
 
 
-def test_s5_take_is_of_everything_and_exact_of_the_first(make):
+def test_take_is_of_everything_and_exact_of_the_first(make):
     plain, blocks = make.sparse("float32", (5, 1)), make.sparse("float32", (5, 1), compact=False)
     for value in (1, 2, 3, 10):
         accept(plain, [0], [value])
@@ -81,7 +81,7 @@ def test_s5_take_is_of_everything_and_exact_of_the_first(make):
     assert blocks.num_accumulated() == 2
 
 
-def test_s6_num_required_does_not_wrap(make):
+def test_num_required_does_not_wrap(make):
     acc = make.sparse("float32", (5, 1))
     accept(acc, [0], [1.0])
     for number in (0, -1):
@@ -93,7 +93,7 @@ def test_s6_num_required_does_not_wrap(make):
         assert caught.value.need == number
 
 
-def test_s7_waiting_takes_are_first_in_first_out(make, run_thread):
+def test_waiting_takes_are_first_in_first_out(make, run_thread):
     acc = make.sparse("float32", (5, 1))
     first = run_thread(acc.take_grad, 3)
     wait_for_waiters(acc, 1)
@@ -108,7 +108,7 @@ def test_s7_waiting_takes_are_first_in_first_out(make, run_thread):
     assert_rows(second.result(), [0], [4.0])
 
 
-def test_s8_take_that_the_live_workers_cannot_satisfy_ends_at_once(make):
+def test_take_that_the_live_workers_cannot_satisfy_ends_at_once(make):
     acc = make.sparse("float32", (5, 1), expected_workers=64, max_per_worker=1)
     workers = [acc.worker(number) for number in range(64)]
     future = acc.submit_take(60)
@@ -128,7 +128,7 @@ def test_s8_take_that_the_live_workers_cannot_satisfy_ends_at_once(make):
         assert words in str(caught.value)
 
 
-def test_s9_timed_out_take_leaves_everything_as_it_was(make):
+def test_timed_out_take_leaves_everything_as_it_was(make):
     acc = make.sparse("float32", (5, 1))
     with unchanged(acc), pytest.raises(gq.DeadlineExceededError):
         acc.take_grad(1, timeout=0.05)
@@ -136,7 +136,7 @@ def test_s9_timed_out_take_leaves_everything_as_it_was(make):
     assert_rows(acc.take_grad(1, timeout=0), [0], [1.0])
 
 
-def test_s10_close_while_a_take_waits_cancels_it(make, run_thread):
+def test_close_while_a_take_waits_cancels_it(make, run_thread):
     acc = make.sparse("float32", (5, 1))
     take = run_thread(acc.take_grad, 1)
     wait_for_waiters(acc, 1)
@@ -145,7 +145,7 @@ def test_s10_close_while_a_take_waits_cancels_it(make, run_thread):
         take.result()
 
 
-def test_s11_bad_apply_between_two_good_ones_is_as_if_it_had_not_been(make):
+def test_bad_apply_between_two_good_ones_is_as_if_it_had_not_been(make):
     acc = make.sparse("float32", (6, 1))
     accept(acc, [0], [1.0])
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError):
@@ -156,7 +156,7 @@ def test_s11_bad_apply_between_two_good_ones_is_as_if_it_had_not_been(make):
     assert taken.num_gradients == 2
 
 
-def test_s12_fast_worker_does_not_close_the_step_alone(make):
+def test_fast_worker_does_not_close_the_step_alone(make):
     acc = make.sparse("float32", (5, 1), max_per_worker=1)
     future = acc.submit_take(2)
     accept(acc, [0], [1.0], worker="fast")
@@ -166,7 +166,7 @@ def test_s12_fast_worker_does_not_close_the_step_alone(make):
     assert_rows(future.result(TIMEOUT), [0], [2.0])
 
 
-def test_s13_gradient_sent_again_counts_once(make):
+def test_gradient_sent_again_counts_once(make):
     acc = make.sparse("float32", (5, 1))
     accept(acc, [0], [1.0], worker=3, sequence=18)
     accept(acc, [0], [1.0], worker=3, sequence=17)
@@ -175,7 +175,7 @@ def test_s13_gradient_sent_again_counts_once(make):
     assert acc.last_sequence(3) == 18
 
 
-def test_s14_result_written_to_changes_nothing_else(make):
+def test_result_written_to_changes_nothing_else(make):
     acc = make.sparse("float32", (5, 1))
     values = column(4.0)
     apply(acc, [0], values)
@@ -190,7 +190,7 @@ def test_s14_result_written_to_changes_nothing_else(make):
     np.testing.assert_array_equal(again.shape, [5, 1])
 
 
-def test_s15_late_gradient_of_a_backup_worker_is_stale(make, run_thread):
+def test_late_gradient_of_a_backup_worker_is_stale(make, run_thread):
     """Once, for all to read; tests/race/test_who_decides_race.py does it a thousand times."""
     acc = make.sparse("float32", (5, 1))
     acc.set_global_step(1)
@@ -203,7 +203,7 @@ def test_s15_late_gradient_of_a_backup_worker_is_stale(make, run_thread):
 
 @only_local("in a server only a lack of memory cuts a merge off")
 @pytest.mark.parametrize("error", [MemoryError, KeyboardInterrupt, SystemExit])
-def test_s16_take_cut_off_during_its_merge_loses_nothing(make, engine, error):
+def test_take_cut_off_during_its_merge_loses_nothing(make, engine, error):
     acc = make.sparse("float32", (5, 1))
     accept(acc, [0], [1.0])
     with failing_merges(engine, error), pytest.raises(error):
@@ -216,7 +216,7 @@ def test_s16_take_cut_off_during_its_merge_loses_nothing(make, engine, error):
 
 
 @pytest.mark.slow
-def test_s17_two_tables_of_a_group_hold_the_same_gradients(make, run_thread, target):
+def test_two_tables_of_a_group_hold_the_same_gradients(make, run_thread, target):
     spec = gq.SparseSpec("float64", (16, 1), "SUM")
     group = make.group({"one": spec, "other": spec})
     stop = threading.Event()
@@ -244,7 +244,7 @@ def test_s17_two_tables_of_a_group_hold_the_same_gradients(make, run_thread, tar
 
 
 @pytest.mark.slow
-def test_s18_gradients_of_old_parameters_never_pass_as_fresh(make, run_thread, target):
+def test_gradients_of_old_parameters_never_pass_as_fresh(make, run_thread, target):
     acc = make.sparse("float64", (1, 1), compact=False)
     parameters = {"version": 0}
     stop = threading.Event()

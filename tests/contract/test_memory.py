@@ -66,7 +66,7 @@ def same_ids(acc, times, rows):
 
 @slow_beyond_local
 @pytest.mark.slow
-def test_c2_memory_of_the_same_ids_10_000_times_is_constant(make, growth):
+def test_memory_of_the_same_ids_10_000_times_is_constant(make, growth):
     acc = make.sparse("float32", (1000, 16))
     rows = np.ones((100, 16), np.float32)
     same_ids(acc, 1000, rows)
@@ -138,7 +138,7 @@ def test_memory_without_compaction_is_told_by_the_docs_and_repr(make, options):
     assert "until the take" in " ".join(type(acc).__doc__.split())
 
 
-def test_c3_memory_of_a_round_is_its_rows_not_the_table(make, growth):
+def test_memory_of_a_round_is_its_rows_not_the_table(make, growth):
     acc = make.sparse("float32", (793_471, 512))
     rows = np.ones((2_560, 512), np.float32)
     accept(acc, np.arange(2_560) * 300, rows)

@@ -140,7 +140,7 @@ def test_late_gradient_that_a_policy_keeps_counts_and_its_worker_goes_on(make, s
 # Who leaves
 
 
-def test_s8_take_that_those_who_are_left_cannot_reach_ends_at_once(make, run_thread):
+def test_take_that_those_who_are_left_cannot_reach_ends_at_once(make, run_thread):
     acc = make_acc(make, 64)
     with gq.SyncReplicas(acc, 60, num_workers=64, update=ignore) as sync:
         workers = [sync.worker(index) for index in range(64)]
@@ -155,7 +155,7 @@ def test_s8_take_that_those_who_are_left_cannot_reach_ends_at_once(make, run_thr
     assert len(error.left) >= 5
 
 
-def test_s12_a_fast_worker_does_not_close_the_step_without_the_slow_one(make):
+def test_fast_worker_does_not_close_the_step_without_the_slow_one(make):
     acc = make_acc(make, 2)
     with gq.SyncReplicas(acc, 2, num_workers=2, update=ignore) as sync:
         fast = sync.worker(0)
@@ -167,7 +167,7 @@ def test_s12_a_fast_worker_does_not_close_the_step_without_the_slow_one(make):
         assert (caught.value.have, caught.value.missing) == (1, (1,))
 
 
-def test_s18_no_gradient_of_old_parameters_passes_as_fresh(make, run_thread, target):
+def test_no_gradient_of_old_parameters_passes_as_fresh(make, run_thread, target):
     """Each gradient says the step of the parameters that it was computed on: all of a round are of its step."""
     table = np.zeros((10, 1), np.float32)
     acc = make_acc(make, 3)

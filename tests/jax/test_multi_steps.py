@@ -102,7 +102,7 @@ def test_a_gradient_that_is_not_finite_is_skipped_and_counted(jit):
     assert (int(state.gradient_step), int(state.num_skipped)) == (1, 1)
 
 
-def test_v11_what_is_left_is_divided_by_its_own_count():
+def test_what_is_left_is_divided_by_its_own_count():
     tx = gqj.MultiSteps(optax.sgd(0.1), 4)
     params, state = train(tx, BATCHES[:2])
     updates, state = tx.flush(state, params)

@@ -43,7 +43,7 @@ FORMS = {"thread": take_in_thread, "future": take_in_background}
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_s15_late_gradient_is_stale_in_every_repetition(acc, form, repetitions):
+def test_late_gradient_is_stale_in_every_repetition(acc, form, repetitions):
     rows = [column(value) for value in (1, 3, 100)]
     for repetition in range(repetitions):
         take = FORMS[form](acc, 2)
@@ -65,7 +65,7 @@ def expected_warnings(recwarn):
 
 
 @pytest.mark.parametrize("first", [0, 1, 2])
-def test_s15_from_three_threads_exactly_two_are_in(acc, first, repetitions):
+def test_of_three_threads_exactly_two_are_in(acc, first, repetitions):
     """Whoever comes first: two are accepted, the third is stale, and the mean is that of the two."""
     values = (1.0, 3.0, 100.0)
     for _ in range(repetitions // 5):
@@ -88,7 +88,7 @@ def test_s15_from_three_threads_exactly_two_are_in(acc, first, repetitions):
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_s7_four_applies_back_to_back_serve_both_takes_in_order(acc, form, repetitions):
+def test_four_applies_back_to_back_serve_both_takes_in_order(acc, form, repetitions):
     rows = [column(value) for value in (1, 2, 3, 9)]
     for _ in range(repetitions // 5):
         first = FORMS[form](acc, 3)
@@ -100,7 +100,7 @@ def test_s7_four_applies_back_to_back_serve_both_takes_in_order(acc, form, repet
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations([1, 2, 3])), ids=str)
-def test_s7_takes_of_all_sizes_are_served_in_the_order_they_came(acc, order):
+def test_takes_of_all_sizes_are_served_in_the_order_they_came(acc, order):
     takes = [take_in_thread(acc, number, after=i) for i, number in enumerate(order)]
     value, expected = 0, []
     for number in order:
@@ -113,7 +113,7 @@ def test_s7_takes_of_all_sizes_are_served_in_the_order_they_came(acc, order):
         assert_rows(take.result(), [0], [float(column(mean)[0, 0])])
 
 
-def test_s7_first_timing_out_lets_the_second_be_served_at_once(acc):
+def test_first_take_timing_out_lets_the_second_be_served_at_once(acc):
     for _ in range(50):
         first = Call(acc.take_grad, 3, timeout=0.005)
         wait_until(lambda first=first: not first.running or num_waiting(acc), "the first take")

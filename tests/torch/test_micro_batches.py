@@ -59,7 +59,7 @@ def test_mean_by_weight_weighs_micro_batches_of_unequal_size():
 
 
 @pytest.mark.filterwarnings("error")
-def test_v11_what_is_left_is_divided_by_its_own_count():
+def test_what_is_left_is_divided_by_its_own_count():
     weight = torch.nn.Parameter(torch.zeros(1))
     micro_batches = gqt.MicroBatchAccumulator([weight], 4)
     merged = []
@@ -76,7 +76,7 @@ def test_v11_what_is_left_is_divided_by_its_own_count():
     assert weight.grad is None
 
 
-def test_v12_a_layer_called_twice_in_one_micro_batch_counts_once():
+def test_layer_called_twice_in_one_micro_batch_counts_once():
     embedding = torch.nn.Embedding(9, 1, sparse=True)
     micro_batches = gqt.MicroBatchAccumulator(embedding.parameters(), 1, reduction_type="MEAN")
     (embedding(torch.tensor([1, 2])).sum() + embedding(torch.tensor([2, 3])).sum()).backward()

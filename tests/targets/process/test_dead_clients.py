@@ -128,7 +128,7 @@ def test_taker_killed_while_it_waits_leaves_its_turn_to_the_next(server, name, r
 
 
 @pytest.mark.parametrize("num_rows", [1, 1000], ids=["small", "large"])
-def test_h4_worker_killed_between_copy_and_commit_has_added_nothing_and_its_memory_is_freed(server, name, num_rows):
+def test_worker_killed_between_copy_and_commit_has_added_nothing_and_its_memory_is_freed(server, name, num_rows):
     acc = sparse(server.address, shared_name=name)
     before = server._service.budget.held_bytes
     process = start(children.apply_and_die, server.address, name, num_rows, "Apply")
@@ -137,7 +137,7 @@ def test_h4_worker_killed_between_copy_and_commit_has_added_nothing_and_its_memo
     assert (acc.num_accumulated(), acc.global_step) == (0, 0)
 
 
-def test_s13_restarted_worker_goes_on_after_the_last_sequence(server, name):
+def test_restarted_worker_goes_on_after_the_last_sequence(server, name):
     acc = gq.SparseConditionalAccumulator("float32", (5, 1), name, target=server.address)
     for life in (1, 2, 3):
         process = start(children.apply_numbered, server.address, name, "w", 5)
@@ -178,7 +178,7 @@ def test_apply_judged_while_its_process_is_found_dead_does_not_bring_the_worker_
         assert kept.num_workers == 0
 
 
-def test_s8_take_ends_as_soon_as_too_many_workers_have_been_killed(server, name, run_thread):
+def test_take_ends_as_soon_as_too_many_workers_have_been_killed(server, name, run_thread):
     acc = gq.SparseConditionalAccumulator(
         "float32", (5, 1), name, target=server.address, expected_workers=4, max_per_worker=1
     )

@@ -182,17 +182,17 @@ def attack(host, number, seed):
     bystander.work(100)
 
 
-def test_h3_nonsense_harms_neither_the_server_nor_others(host):
+def test_nonsense_harms_neither_the_server_nor_others(host):
     attack(host, 400, seed=1)
 
 
 @pytest.mark.slow
-def test_h3_nonsense_10_000_times_harms_neither_the_server_nor_others(host):
+def test_nonsense_10_000_times_harms_neither_the_server_nor_others(host):
     attack(host, 10_000, seed=2)
 
 
 @pytest.mark.slow
-def test_h5_silent_clients_stop_nobody_and_are_dropped(host):
+def test_silent_clients_stop_nobody_and_are_dropped(host):
     pid, address = host
     bystander = Bystander(address)
     bystander.work(10)
@@ -215,7 +215,7 @@ SHAPES = [None, (), (1,) * 63, (1,) * 64, *itertools.product(SIZES), *itertools.
 @pytest.mark.parametrize("shape", [None, (None, 2)], ids=["any shape", "declared"])
 @pytest.mark.parametrize("kind", [gq.SparseConditionalAccumulator, gq.ConditionalAccumulator])
 @pytest.mark.slow
-def test_h3_whatever_sizes_a_client_claims_the_round_can_be_taken(server, name, kind, shape):
+def test_whatever_sizes_a_client_claims_the_round_can_be_taken(server, name, kind, shape):
     acc = kind("float32", shape, name, target=server.address)
     num_taken = 0
     for num_rows, claimed in itertools.product([None, 0, 1, 2**61], SHAPES):
@@ -297,7 +297,7 @@ def test_client_with_another_key_is_refused_and_told_so(host, tmp_path):
     gq.connect("local")
 
 
-def test_h6_memory_that_a_client_rewrites_harms_only_its_own_gradient(server, monkeypatch):
+def test_memory_that_a_client_rewrites_harms_only_its_own_gradient(server, monkeypatch):
     """The block is written to after it was committed: ids and values were the client's to choose, and are checked."""
     from gradquorum.targets.process.client.session import Client
 
