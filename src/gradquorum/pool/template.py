@@ -86,6 +86,10 @@ def _be_worker(connection: socket.socket) -> NoReturn:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
         connection.set_inheritable(False)
         os.register_at_fork(after_in_child=connection.close)  # a child that outlives us must not hide our death
+        # Else a worker that wakes would take the chief's core, before the other workers have their batches.
+        with contextlib.suppress(OSError):
+            if os.sched_getscheduler(0) == os.SCHED_OTHER:
+                os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
         worker = Worker()
         with contextlib.suppress(ConnectionError, MemoryError):  # the chief reports the death
             while True:

@@ -37,11 +37,12 @@ def make_mergers(spec: RoundSpec, *, num_threads: int | None = None) -> list[Any
     """Return for each member the reducer that coalesces a gradient before it is sent; None if it is sent as it is.
 
     What is added up in a wider dtype must not be rounded on its way: whoever receives it merges its repeats.
-    `num_threads` counts unless the spec gives a number.
+    It uses no more than `num_threads`, nor than the spec says.
     """
     engine = get_engine(spec.options.engine)
+    num_threads = min(filter(None, (num_threads, spec.options.num_threads)), default=None)
     return [
-        engine.sparse_reducer(ReducerSpec(reducer.dtype, reducer.dtype, "SUM", reducer.num_threads or num_threads))
+        engine.sparse_reducer(ReducerSpec(reducer.dtype, reducer.dtype, "SUM", num_threads))
         if isinstance(member, SparseSpec) and reducer.dtype == reducer.accumulate_dtype
         else None
         for member, reducer in zip(spec.members.values(), spec.reducer_specs(), strict=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -99,9 +100,10 @@ class SharedPlacement(AbstractPlacement):
             self._group = None
         if self._group is None and members:
             self._server = self._server or Server()
-            # Without `expected_workers`, each worker would coalesce its gradient on all cores.
+            # The merge has all cores, as the workers wait for it. They share the cores for their own gradients.
+            cores = len(os.sched_getaffinity(0))
             self._group = self._server.group(
-                members, order="worker", max_per_worker=1, expected_workers=self._num_slots
+                members, order="worker", max_per_worker=1, expected_workers=self._num_slots, num_threads=cores
             )
         return _Link(self._group, {region.address: name for name, region in self._homes.items()})
 
