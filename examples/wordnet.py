@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from tqdm import tqdm
 
 import gradquorum as gq
-from gradquorum.targets.ray.local_cluster import local_cluster
+from gradquorum.ray import local_cluster
 
 WORDNET = Path("/usr/share/wordnet/data.noun")
 DIM, EPOCHS, BATCH_SIZE, HELD_OUT = 16, 3, 1024, 37_000

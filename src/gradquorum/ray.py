@@ -14,12 +14,13 @@ from gradquorum.core.inputs.arguments import check_timeout, check_worker
 from gradquorum.core.inputs.arrays import as_integer
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.values.receipts import ApplyReceipt
+from gradquorum.targets.ray.local_cluster import local_cluster
 from gradquorum.targets.ray.options import Target
 
 if TYPE_CHECKING:
     from gradquorum.targets.ray.client.target import RayTarget
 
-__all__ = ["Pipeline", "ShardedGradient", "Target", "take_shards", "watch"]
+__all__ = ["Pipeline", "ShardedGradient", "Target", "local_cluster", "take_shards", "watch"]
 
 W = TypeVar("W", bound=Worker)
 """The names of some workers: all numbers, all strings, or both. The keys of a `Mapping` are of one exact type."""

@@ -178,6 +178,7 @@ TORCH_SIGNATURES = {
     " max_norm=None, checkpoint=None, checkpoint_every=None, **options",
     "make_replica": "model, params, *, whole=()",
     "fetch": "replica, ids=()",
+    "fuse": "model",
     "load_parameters": "model, params",
 }
 

@@ -176,8 +176,8 @@ class Parameters:
 
         Args:
             name: the member.
-            since: the `clock` of the last export, for only the rows that have changed since; None for all. After a
-                `load`, export all.
+            since: the `clock` of the last export, for only the rows whose last update is at least that; None for all.
+                After a `load`, export all.
 
         Raises:
             InvalidArgumentError: the member is not keyed. Other errors are those of `lookup`.

@@ -36,8 +36,8 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
         """Return the ids that have a row, with copies of their rows, as NumPy arrays.
 
         Args:
-            since: the `clock` of the last export, for only the rows that have changed since; None for all. After a
-                `load_state_dict`, export all.
+            since: the `clock` of the last export, for only the rows whose last update is at least that; None for all.
+                After a `load_state_dict`, export all.
         """
         return self.weight.export_rows(None if since is None else as_integer("since", since))
 

@@ -1,4 +1,4 @@
-"""A Ray cluster that stays on this machine, for the commands, the tests and the benchmarks.
+"""A Ray cluster that stays on this machine.
 
 Left to itself, Ray listens on the machine's network address, reports usage statistics and, even with reporting off,
 asks cloud metadata addresses at every start.
@@ -20,7 +20,14 @@ from typing import Any
 
 @contextlib.contextmanager
 def local_cluster(**options: Any) -> Iterator[Any]:
-    """Start a cluster of one node, connect to it and yield the module `ray`. `options` are those of `ray.init`."""
+    """Start a cluster that stays on this machine, for a ``with`` block, and yield the module `ray`.
+
+    Unlike a cluster with Ray's defaults, it listens only on loopback, reports nothing, and asks no cloud metadata
+    address. It has no dashboard, and does not forward what its actors print.
+
+    Args:
+        **options: those of `ray.init`, such as `num_cpus`.
+    """
     import ray
 
     try:
