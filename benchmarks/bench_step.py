@@ -15,21 +15,41 @@ import numpy as np
 
 from benchmarks.measure import digits
 from benchmarks.report import Figure, Options, Report, figures_table, table
-from benchmarks.step.names import ALONE, BACKUP, DDP, FBGEMM, HOGWILD, OURS, OURS_ALONE, OURS_DDP, PARAMETERS, SYNC
+from benchmarks.step.names import (
+    ALONE,
+    BACKUP,
+    DDP,
+    FBGEMM,
+    FUSED,
+    HEAD,
+    HOGWILD,
+    OURS,
+    OURS_ALONE,
+    OURS_DDP,
+    OWN_THREADS,
+    PARAMETERS,
+    REPLICA,
+    SYNC,
+)
 
 MODELS, OPTIMIZERS = {"towers": 20, "dlrm": 10}, {"adagrad": "Adagrad", "adam": "Adam"}
 """Each model with the timed steps of a block."""
 HEADLINES = {
+    "one import changed: `torch.optim`": (OURS_ALONE, ALONE),
+    "that and `fuse`: `torch.optim`": (FUSED, ALONE),
     "two workers: DistributedDataParallel": (OURS, DDP),
     "two workers: Hogwild": (OURS, HOGWILD),
     "two workers: one process with FBGEMM": (OURS, FBGEMM),
-    "two workers: one process with our optimizer": (OURS, OURS_ALONE),
-    "one process, one import changed: `torch.optim`": (OURS_ALONE, ALONE),
+    "two workers: one process with our optimizer and `fuse`": (OURS, FUSED),
 }
 RATIOS = HEADLINES | {
     "two workers: DistributedDataParallel with our optimizer": (OURS, OURS_DDP),
     "two workers: `SyncReplicas`": (OURS, SYNC),
-    "two workers: `gq.Parameters`": (OURS, PARAMETERS),
+    "two workers: `SyncReplicas` with replicas": (OURS, PARAMETERS),
+    "our optimizer and `fuse`: FBGEMM": (FUSED, FBGEMM),
+    "our optimizer and `fuse`: our optimizer on its own threads": (FUSED, OWN_THREADS),
+    "a replica with `fetch`: our optimizer on its own threads": (REPLICA, OWN_THREADS),
+    "the limit, the model's head alone: `torch.optim`": (HEAD, ALONE),
 }
 RATIOS_WITH_STRAGGLERS = {
     "with stragglers: DistributedDataParallel": (OURS, DDP),

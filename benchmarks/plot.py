@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.step.names import OURS
+from benchmarks.step.names import ALONE, DDP, FBGEMM, FUSED, HOGWILD, OURS
 
 STEP_PANELS = ("towers, Adagrad", "dlrm, Adagrad")
 _PHASE_COLORS = {"gradient": "#b0b7c3", "optimizer": "#e8833a", "apply, merge, wake-up": "#2f6fde"}
@@ -30,7 +30,7 @@ def _save(figure: Any, path: str) -> str:
 
 def draw_steps(comparisons: dict[str, Any], path: str) -> str:
     """Draw each system's step, split into its phases."""
-    figure, panels = _pyplot().subplots(1, 2, figsize=(10, 3.8), layout="constrained", sharey=True)
+    figure, panels = _pyplot().subplots(1, 2, figsize=(11, 4.6), layout="constrained", sharey=True)
     order = sorted(comparisons[STEP_PANELS[0]], key=lambda name: -comparisons[STEP_PANELS[0]][name]["step"])
     for axes, title in zip(panels, STEP_PANELS, strict=True):
         systems, left = [comparisons[title][name] for name in order], np.zeros(len(order))
@@ -55,10 +55,11 @@ def draw_losses(comparisons: dict[str, Any], path: str) -> str:
     """Draw the loss of each system's steps against the time that they take."""
     titles = [title for title in comparisons if "stragglers" not in title]
     figure, panels = _pyplot().subplots(1, len(titles), figsize=(12, 3.6), layout="constrained")
-    colors = {name: f"C{i}" for i, name in enumerate(comparisons[titles[0]])}
+    colors = {name: f"C{i}" for i, name in enumerate((OURS, FUSED, DDP, HOGWILD, ALONE, FBGEMM))}
     for axes, title in zip(panels, titles, strict=True):
         for name, one in comparisons[title].items():
-            axes.plot(one["step"] * np.arange(len(one["losses"])), one["losses"], color=colors[name], label=name)
+            if name in colors:
+                axes.plot(one["step"] * np.arange(len(one["losses"])), one["losses"], color=colors[name], label=name)
         axes.set(title=title, xlabel="seconds")
     panels[0].set_ylabel("loss on unseen batches")
     figure.legend(*panels[0].get_legend_handles_labels(), loc="outside lower center", ncols=4, frameon=False)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import itertools
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -9,6 +10,8 @@ from typing import NamedTuple
 import numpy as np
 import torch
 from torch import Tensor, nn
+
+import gradquorum as gq
 
 DIM = 64
 _ZIPF = 1.05
@@ -64,6 +67,15 @@ class Model(nn.Module):
 
     def head(self, batch: Batch, vectors: Sequence[Tensor]) -> Tensor:
         return nn.functional.binary_cross_entropy_with_logits(self.logits(batch, vectors), batch.labels)
+
+    def fused(self) -> Model:
+        """Return a fused model with the very same parameters."""
+        return gq.torch.fuse(copy.deepcopy(self, {id(one): one for one in self.parameters()}))
+
+    def with_fetch(self, batch: Batch) -> Tensor:
+        """Call a replica."""
+        with gq.torch.fetch(self, zip(self.tables, batch.ids, strict=True)):
+            return self(batch)
 
     def dense_parameters(self) -> dict[str, nn.Parameter]:
         return {name: parameter for name, parameter in self.named_parameters() if not name.startswith("tables.")}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import time
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from time import perf_counter  # on Linux the same clock in all processes
 from typing import Any, NamedTuple
 
@@ -13,7 +13,7 @@ import torch
 import torch.distributed
 
 import gradquorum as gq
-from benchmarks.step.models import Batch, Model, offsets_of
+from benchmarks.step.models import Batch, Model
 from benchmarks.step.setup import BATCHES_PER_STEP, WARM_UP, Comparison, Start, states_of, step_all
 
 
@@ -71,10 +71,10 @@ class Worker:
         self._theirs = comparison.torch_optimizers(self._own)
         self._ours = [comparison.our_optimizer(self._own, map(states_of(self._theirs).get, self._own.parameters()))]
         self._replica = torch.nn.parallel.DistributedDataParallel(self._own, init_sync=False)
-        self._head = copy.deepcopy(model, {id(model.tables): None})
 
     def join(self, name: str, sync: gq.SyncReplicas, params: gq.Parameters | None) -> None:
-        self._handles[name] = sync.worker(self._index), params
+        model = self._model.fused() if params is None else gq.torch.make_replica(self._model, params)
+        self._handles[name] = sync.worker(self._index), model, model if params is None else model.with_fetch
 
     def all_reduce(self, block: int, with_ours: bool) -> list[Step]:
         optimizers = self._ours if with_ours else self._theirs
@@ -90,46 +90,19 @@ class Worker:
 
     def quorum(self, name: str, block: int, first_step: int) -> dict[int, Step]:
         """Return the steps whose gradients were accepted, by their number in the block."""
-        (handle, params), steps = self._handles[name], {}
+        (handle, model, loss_of), steps = self._handles[name], {}
         delays = iter(self._comparison.delays(self._index, block))
         for step in handle:
             if step - first_step >= len(self._batches):
                 return steps
             began, batch = perf_counter(), self._batches[step - first_step]
-            if params is None:
-                loss = _backward(self._model(batch), next(delays))
-                computed = perf_counter()
-                receipt = gq.torch.apply_grad(handle, dict(self._model.named_parameters()))
-                self._model.zero_grad()
-            else:
-                loss, gradient = self._gradient_of_rows(params, batch, delays)
-                computed = perf_counter()
-                receipt = handle.apply(gradient)
+            loss = _backward(loss_of(batch), next(delays))
+            computed = perf_counter()
+            receipt = gq.torch.apply_grad(handle, model)
+            model.zero_grad()
             if receipt:
                 steps[step - first_step] = Step(began, computed, perf_counter(), loss)
         raise RuntimeError("the training was closed during a block")
-
-    def _gradient_of_rows(self, params: gq.Parameters, batch: Batch, delays: Iterator[float]) -> tuple[float, Any]:
-        """Look the rows up, sum each bag, and give each id the gradient of its bag."""
-        dense = self._head.dense_parameters()
-        ids = {f"tables.{i}.weight": one for i, one in enumerate(batch.ids)}
-        rows = {name: torch.from_numpy(one) for name, one in params.lookup(ids | dict.fromkeys(dense)).items()}
-        for name, parameter in dense.items():
-            parameter.data, parameter.grad = rows[name], None
-        vectors = [
-            _sum_bags(rows[name], lengths).requires_grad_() for name, lengths in zip(ids, batch.lengths, strict=True)
-        ]
-        loss = _backward(self._head.head(batch, vectors), next(delays))
-        gradient = {name: parameter.grad for name, parameter in dense.items()}
-        for (name, one), vector, lengths in zip(ids.items(), vectors, batch.lengths, strict=True):
-            gradient[name] = one, vector.grad if len(one) == len(lengths) else vector.grad.repeat_interleave(lengths, 0)
-        return loss, gradient
-
-
-def _sum_bags(rows: torch.Tensor, lengths: torch.Tensor) -> torch.Tensor:
-    if len(rows) == len(lengths):  # no bag is empty, so each has one id
-        return rows
-    return torch.nn.functional.embedding_bag(torch.arange(len(rows)), rows, offsets_of(lengths), mode="sum")
 
 
 def serve(pipe: Any, *arguments: Any) -> None:

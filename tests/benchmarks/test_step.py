@@ -22,6 +22,6 @@ def test_all_synchronous_systems_make_the_same_training_in_every_block():
     assert blocks.keys() >= {name for pair in bench_step.RATIOS.values() for name in pair} - {names.FBGEMM}
     expected = blocks[names.ALONE][0]["losses"]
     assert expected[-1] < expected[0] - 0.01
-    for name in blocks.keys() - {names.HOGWILD}:
+    for name in blocks.keys() - {names.HOGWILD, names.HEAD}:  # the head alone trains no table
         for block in blocks[name]:
             np.testing.assert_allclose(block["losses"], expected, atol=1e-3, err_msg=name)
