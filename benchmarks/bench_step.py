@@ -36,7 +36,7 @@ MODELS, OPTIMIZERS = {"towers": 20, "dlrm": 10}, {"adagrad": "Adagrad", "adam": 
 """Each model with the timed steps of a block."""
 HEADLINES = {
     "one import changed: `torch.optim`": (OURS_ALONE, ALONE),
-    "that and `fuse`: `torch.optim`": (FUSED, ALONE),
+    "the import and `fuse`: `torch.optim`": (FUSED, ALONE),
     "two workers: DistributedDataParallel": (OURS, DDP),
     "two workers: Hogwild": (OURS, HOGWILD),
     "two workers: one process with FBGEMM": (OURS, FBGEMM),
