@@ -97,6 +97,13 @@ def test_clipping_gives_the_same_merged_gradient():
     assert torch.equal(fused.weight.grad.values(), plain.weight.grad.values())
 
 
+def test_padding_that_is_set_later_may_count_from_the_end():
+    plain, fused = twins()
+    plain.padding_idx = fused.padding_idx = -3
+    assert_same(plain, fused, lambda bag: bag(IDS).sum())
+    assert ids_of(fused) == [1, 3]
+
+
 def test_ids_and_weights_may_be_overwritten_before_the_backward_pass():
     ids, weights, (_, fused) = IDS.clone(), torch.ones(2, 3), twins(mode="sum")
     loss = fused(ids, per_sample_weights=weights).sum()

@@ -1,7 +1,7 @@
 """`fuse`: our backward pass for the `EmbeddingBag`s of an ordinary model.
 
 It is a pair of hooks, which are plain functions. So a module keeps its class, its forward pass and that pass's errors,
-and its copies and pickles are fused, too.
+and its copies and pickles are fused, too. Users' pickles name the hooks, so those must keep their names.
 """
 
 from __future__ import annotations
@@ -94,7 +94,8 @@ def _replace_backward(module: Any, args: Any, kwargs: Any, output: Any) -> Any:
     if bounds[0] != 0 or bounds[-1] != ids.numel() or (weights is not None and weights.requires_grad):
         return None
     bags = Bags(_as_ids(ids), bounds, None if weights is None else weights.numpy(force=True).flatten())
-    return _Merged.apply(module.weight, [output.detach()], bags.without(module.padding_idx), module.mode)
+    padding = None if module.padding_idx is None else module.padding_idx % len(module.weight)
+    return _Merged.apply(module.weight, [output.detach()], bags.without(padding), module.mode)
 
 
 def _is_covered(module: Any, output: Any) -> bool:
