@@ -193,6 +193,14 @@ def test_dead_workers_batch_goes_to_another_and_it_is_replaced(pool, group, tmp_
     assert "has died (signal 9, Killed), and is replaced" in caplog.text
 
 
+def test_steps_that_nobody_loops_over_are_warned_of(pool, group, caplog):
+    pool.apply(one_row, range(3)).close()
+    assert rows_of(pool, group, one_row, range(3)) == [[0, 1, 2]]
+    assert "nobody asked" not in caplog.text
+    pool.apply(one_row, range(3))
+    assert "nobody asked for its steps" in caplog.text
+
+
 def test_batch_that_kills_three_workers_is_named(pool, group):
     with pytest.raises(gq.UnavailableError, match=r"3 workers .* of batch 4 \(step \d+, slot 1\): 24; .* exit code 7"):
         rows_of(pool, group, lambda batch: os._exit(7) if batch == 24 else one_row(batch), range(20, 29))

@@ -173,6 +173,13 @@ def test_what_the_kernels_do_not_cover_stays_pytorchs(options, loss_of):
     assert fused.weight.grad.layout is plain.weight.grad.layout
 
 
+def test_model_whose_bags_are_all_dense_is_warned_of(caplog):
+    gqt.fuse(nn.ModuleList([nn.EmbeddingBag(1, 1), nn.EmbeddingBag(1, 1, sparse=True)])), gqt.fuse(nn.Linear(1, 1))
+    assert not caplog.text
+    gqt.fuse(nn.EmbeddingBag(1, 1))
+    assert "no EmbeddingBag of the model has sparse=True" in caplog.text
+
+
 def test_frozen_bags_and_calls_without_gradients_work():
     plain, fused = twins()
     for block in torch.no_grad, torch.inference_mode:

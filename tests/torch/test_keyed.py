@@ -236,3 +236,17 @@ def test_replica_trains_like_the_model_and_its_rows_come_back():
         assert len(one.tags) == len(plain.tags)
         for is_training in True, False:
             assert_same(one.train(is_training)(IDS[:6]), plain.train(is_training)(IDS[:6]))
+
+
+@pytest.mark.parametrize("kind", [gqt.KeyedEmbedding, gqt.KeyedEmbeddingBag])
+def test_arguments_left_over_from_pytorchs_embeddings_are_named(kind):
+    with pytest.raises(TypeError, match=r"got \(100, 8\); leave out the number of rows"):
+        kind(100, 8)
+    with pytest.raises(TypeError, match=r"got \(8, sparse=True\); leave out .* sparse="):
+        kind(8, sparse=True)
+
+
+def test_gradient_has_a_norm():
+    table = gqt.KeyedEmbedding(1)
+    table(torch.tensor([5] * 3 + [-1] * 4)).sum().backward()
+    assert [table.weight.grad.norm(*order) for order in ([], ["fro"], [1], [float("inf")])] == [5, 5, 7, 4]

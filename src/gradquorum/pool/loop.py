@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 import itertools
+import logging
 import math
 import os
 import reprlib
@@ -23,6 +25,8 @@ from gradquorum.pool.schedule import PoolWorkerStats
 from gradquorum.pool.worker import Parcel, Task, Worker
 
 S = TypeVar("S")
+
+_logger = logging.getLogger("gradquorum")
 
 
 class AbstractWork(ABC, Generic[S]):
@@ -89,6 +93,10 @@ class Steps(StaysInChief, Iterator[S]):
         """Give the remaining steps up. Leaving a ``for`` loop over them does so, too, once another loop begins."""
         self._is_open, self._is_cut_off = False, True
         self._steps.close()
+
+    def __del__(self) -> None:
+        if inspect.getgeneratorstate(self._steps) == inspect.GEN_CREATED:
+            _logger.warning("a pool has computed nothing, as nobody asked for its steps; write `for step in pool...:`")
 
 
 class _SizedSteps(Steps[S]):

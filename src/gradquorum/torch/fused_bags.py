@@ -6,6 +6,7 @@ and its copies and pickles are fused, too. Users' pickles name the hooks, so tho
 
 from __future__ import annotations
 
+import logging
 from typing import Any, TypeVar
 
 import numpy as np
@@ -22,6 +23,8 @@ M = TypeVar("M", bound=torch.nn.Module)
 
 HOOK_KEY = -0x6771
 """Of both hooks. PyTorch counts its keys from 0 in each process, so after unpickling a new hook could replace ours."""
+
+_logger = logging.getLogger("gradquorum")
 
 
 def fuse(model: M) -> M:
@@ -50,12 +53,20 @@ def fuse(model: M) -> M:
     """
     if not isinstance(model, torch.nn.Module):
         raise InvalidArgumentError(f"model: expected a torch.nn.Module, got {type(model).__name__}")
-    for module in model.modules():
-        if isinstance(module, torch.nn.EmbeddingBag) and module.sparse:
-            for kind, hook in ("_forward_pre_hooks", _check_offsets), ("_forward_hooks", _replace_backward):
-                vars(module)[kind][HOOK_KEY], vars(module)[f"{kind}_with_kwargs"][HOOK_KEY] = hook, True
-            vars(module)["_forward_hooks"].move_to_end(HOOK_KEY, last=False)  # the user's hooks see our output
+    bags = [module for module in model.modules() if isinstance(module, torch.nn.EmbeddingBag)]
+    if bags and not any(bag.sparse for bag in bags):
+        _logger.warning("fuse changes nothing, as no EmbeddingBag of the model has sparse=True")
+    for bag in bags:
+        fuse_bag(bag)
     return model
+
+
+def fuse_bag(module: torch.nn.Module) -> None:
+    """Fuse one module, if it is a bag with sparse gradients."""
+    if isinstance(module, torch.nn.EmbeddingBag) and module.sparse:
+        for kind, hook in ("_forward_pre_hooks", _check_offsets), ("_forward_hooks", _replace_backward):
+            vars(module)[kind][HOOK_KEY], vars(module)[f"{kind}_with_kwargs"][HOOK_KEY] = hook, True
+        vars(module)["_forward_hooks"].move_to_end(HOOK_KEY, last=False)  # the user's hooks see our output
 
 
 def _arguments(input: Any, offsets: Any = None, per_sample_weights: Any = None) -> tuple[Any, Any, Any]:

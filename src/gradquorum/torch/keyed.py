@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
+import functools
+from collections.abc import Callable
+from typing import Any, ParamSpec
 
 import torch
 
@@ -18,7 +20,25 @@ from gradquorum.torch.member_weight import not_compiled
 from gradquorum.torch.module_table import STATE_KEYS, ModuleTable
 from gradquorum.torch.table_weight import DTYPES
 
+P = ParamSpec("P")
+
 _DEFAULT_INIT = Uniform(-0.05, 0.05)
+
+
+def _refusing_size(constructor: Callable[P, None]) -> Callable[P, None]:
+    """Say what to do about the arguments that are left over from PyTorch's embeddings."""
+
+    @functools.wraps(constructor)
+    def checked(*args: P.args, **kwargs: P.kwargs) -> None:
+        if len(args) > 2 or kwargs.keys() & {"num_embeddings", "sparse"}:
+            got = [*map(repr, args[1:]), *(f"{name}={value!r}" for name, value in kwargs.items())]
+            raise TypeError(
+                f"a keyed embedding: expected the size of a row, and options by name, got ({', '.join(got)}); leave "
+                "out the number of rows and sparse="
+            )
+        constructor(*args, **kwargs)
+
+    return checked
 
 
 class AbstractKeyedEmbedding(AbstractEmbedding):
@@ -121,6 +141,7 @@ class KeyedEmbedding(AbstractKeyedEmbedding):
         (2, [[-1.0, -1.0], [0.0, 0.0]])
     """
 
+    @_refusing_size
     def __init__(
         self,
         embedding_dim: int,
@@ -153,6 +174,7 @@ class KeyedEmbeddingBag(AbstractKeyedEmbedding):
         InvalidArgumentError: an argument is invalid.
     """
 
+    @_refusing_size
     def __init__(
         self,
         embedding_dim: int,

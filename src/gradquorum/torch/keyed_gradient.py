@@ -46,6 +46,10 @@ class KeyedGradient(torch.Tensor):  # type: ignore[misc]
 
     _values = values
 
+    def norm(self, p: Any = 2.0) -> Any:
+        """Return the norm of order `p` of all its numbers."""
+        return torch.linalg.vector_norm(self, 2.0 if p == "fro" else float(p))
+
     def _nnz(self) -> int:
         return len(self.ids)
 

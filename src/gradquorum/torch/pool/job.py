@@ -10,7 +10,7 @@ import torch
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.pool.pickling import Known, Packer, unpack
 from gradquorum.pool.worker import AbstractJob, Answer, Task, seeded
-from gradquorum.torch.fused_bags import fuse
+from gradquorum.torch.fused_bags import fuse_bag
 from gradquorum.torch.pool.captures import foreign_tensor, name_in
 from gradquorum.torch.pool.placement import AbstractLink, write_error
 from gradquorum.torch.pool.state import Change, ModelState
@@ -77,7 +77,8 @@ class Job(AbstractJob):
     def __init__(self, model: Model, loss_of: Callable[..., Any], link: AbstractLink, num_threads: int | None) -> None:
         """Without `num_threads`, it runs in the chief's process."""
         self._model, self._loss_of, self._link, self._is_inline = model, loss_of, link, num_threads is None
-        fuse(model.root)  # its gradients will be merged anyway
+        for module in model.modules.values():
+            fuse_bag(module)  # its gradients will be merged anyway
         self._known, self._state = model.known(), ModelState(model.modules, list(model.parameters.values()))
         self._autocast_dtype, self._is_first = None, True
         if num_threads is not None:
