@@ -27,7 +27,7 @@ from gradquorum.core.engine import engine_name
 from gradquorum.core.engine.row_updates import RowUpdate
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables import optimizers
-from gradquorum.torch.fused_steps import FusedStep, KeyedStep, is_covered
+from gradquorum.torch.fused import FusedStep, KeyedStep, is_covered
 from gradquorum.torch.keyed_weight import KeyedWeight
 
 __all__ = ["SGD", "Adagrad", "RowWiseAdagrad", "SparseAdam"]
