@@ -39,6 +39,7 @@ def test_a_missing_framework_is_named(name, words):
     assert re.fullmatch(expected, output_of(code))
 
 
+@pytest.mark.slow
 def test_a_missing_ray_is_named_and_no_thread_dies_of_it():
     code = (
         "import sys, threading, gradquorum as gq; sys.modules['ray'] = None\n"

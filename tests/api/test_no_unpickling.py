@@ -62,6 +62,7 @@ def can_unpickle(source):
     return bool(UNPICKLERS & set(names_in(tree))) or makes_objects(tree)
 
 
+@pytest.mark.slow
 def test_nothing_in_the_package_but_the_pool_can_unpickle():
     sources = {path.relative_to(PACKAGE).as_posix(): path.read_text("utf-8") for path in PACKAGE.rglob("*.py")}
     assert {

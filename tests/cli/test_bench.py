@@ -13,6 +13,7 @@ from gradquorum.cli.bench import _Sender
 QUICK = ["--ids", "100", "--dim", "8", "--table", "1000", "--seconds", "1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "who"), [([], "4 workers"), (["--processes", "2", "--dtype", "float16"], "2 worker processes")]
 )

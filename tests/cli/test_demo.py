@@ -171,6 +171,7 @@ def run(*arguments: str, **options) -> subprocess.CompletedProcess[str]:
     return subprocess.run(arguments, capture_output=True, text=True, timeout=60, check=False, **options)
 
 
+@pytest.mark.slow
 def test_version_when_asked_is_printed():
     done = run(sys.executable, "-m", "gradquorum", "--version")
     assert (done.returncode, done.stdout) == (0, f"gradquorum, version {gq.__version__}\n")

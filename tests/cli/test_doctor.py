@@ -5,6 +5,7 @@ import subprocess
 import sys
 
 import cloudpickle
+import pytest
 
 from gradquorum.core.engine import engine_name
 from tests.support import TIMEOUT
@@ -30,6 +31,7 @@ def test_doctor_checks_what_is_there_and_says_what_fails(tmp_path):
     assert (done.returncode, done.stderr) == (1, "")
 
 
+@pytest.mark.slow
 def test_command_whose_output_nobody_reads_to_its_end_ends_in_silence():
     command = [sys.executable, "-m", "gradquorum", "doctor"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:

@@ -51,6 +51,7 @@ def test_serve_when_told_to_end_cancels_waiting_takes_and_exits_with_0(tmp_path,
         acc.num_accumulated()
 
 
+@pytest.mark.slow
 def test_serve_started_by_who_has_the_signal_blocked_ends_all_the_same(tmp_path):
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # what we start inherits that
     try:
@@ -65,6 +66,7 @@ def test_serve_started_by_who_has_the_signal_blocked_ends_all_the_same(tmp_path)
             process.kill()
 
 
+@pytest.mark.slow
 def test_serve_may_open_as_many_files_as_the_system_allows(tmp_path):
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(200, limits[1]), limits[1]))
@@ -79,6 +81,7 @@ def test_serve_may_open_as_many_files_as_the_system_allows(tmp_path):
             process.kill()
 
 
+@pytest.mark.slow
 def test_serve_at_a_url_is_refused_as_it_was_written():
     command = [*STRICT_PYTHON, "-m", "gradquorum", "serve", "--address", "tcp://0.0.0.0:80"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
@@ -86,6 +89,7 @@ def test_serve_at_a_url_is_refused_as_it_was_written():
     assert "got the URL 'tcp://0.0.0.0:80'" in done.stderr
 
 
+@pytest.mark.slow
 def test_serve_whose_output_nobody_reads_any_more_ends_with_0(tmp_path):
     with serve(tmp_path / "server") as process:
         process.stdout.close()
@@ -94,6 +98,7 @@ def test_serve_whose_output_nobody_reads_any_more_ends_with_0(tmp_path):
         assert process.stderr.read() == ""
 
 
+@pytest.mark.slow
 def test_serve_whose_output_goes_to_a_full_disk_serves_and_ends_with_0(tmp_path):
     command = [*STRICT_PYTHON, "-m", "gradquorum", "serve", "--address", str(tmp_path / "server")]
     with open("/dev/full", "w") as full, subprocess.Popen(command, stdout=full, stderr=subprocess.PIPE) as process:
@@ -107,6 +112,7 @@ def test_serve_whose_output_goes_to_a_full_disk_serves_and_ends_with_0(tmp_path)
             process.kill()
 
 
+@pytest.mark.slow
 def test_serve_started_with_closed_output_gives_no_file_of_its_own_that_number(tmp_path):
     command = ["sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh", *STRICT_PYTHON, "-m", "gradquorum", "serve"]
     with subprocess.Popen([*command, "--address", str(tmp_path / "server")]) as process:

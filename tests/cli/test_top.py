@@ -109,6 +109,7 @@ def test_top_takes_a_socket_named_ray_for_a_server(tmp_path, monkeypatch, capsys
     assert "emb: 0 steps" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_top_prints_a_line_for_each_round_whatever_the_names(server):
     acc = gq.SparseConditionalAccumulator("float32", shared_name="two\nlines\x1b[31m", target=server.address)
     acc.worker("[bold]\n")
@@ -117,6 +118,7 @@ def test_top_prints_a_line_for_each_round_whatever_the_names(server):
     assert row.split() == [repr("two\nlines\x1b[31m"), "0", "0", "1", repr("[bold]\n"), "0", "0", "0.0", "MiB"]
 
 
+@pytest.mark.slow
 def test_top_without_a_server_says_so(tmp_path):
     done = top(tmp_path / "nobody")
     assert done.returncode == 1

@@ -229,6 +229,7 @@ def test_training_when_all_are_required_gives_the_same_bits_for_every_order_of_a
     np.testing.assert_array_equal(*tables)
 
 
+@pytest.mark.slow
 def test_training_when_a_worker_is_slow_counts_what_it_sends_too_late(examples):
     progress = Training(examples, settings(straggler=0.2)).run(seconds=1)
     assert progress.steps > progress.stale > 0

@@ -108,6 +108,7 @@ def test_forked_child_that_ends_inside_of_with_blocks_ends_as_it_wants_and_close
     assert done.stdout.split() == ["7", "False", "1"], done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 def test_inherited_takes_can_be_dropped_in_a_forked_child_whose_parent_was_in_a_call():
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", ENDS_WHILE_LOCKED]

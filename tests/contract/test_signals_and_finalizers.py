@@ -143,6 +143,7 @@ for _ in range(20):
 
 # The reference engine merges with `np.unique`: before Python 3.14 a daemon thread that the exit meets in its C++ aborts
 # the program. That is not ours to mend.
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", [name for name in available_engines() if name != "reference"])
 def test_exit_while_daemon_threads_are_in_the_engine_is_a_clean_one(engine):
     for _ in range(3):

@@ -40,6 +40,7 @@ def test_boundary_when_a_call_crashes_expect_the_case_named(tmp_path, monkeypatc
         run_boundary(3, 10, tmp_path, seconds=10)
 
 
+@pytest.mark.slow
 def test_boundary_when_one_case_is_asked_for_expect_it_alone():
     done = subprocess.run(
         [sys.executable, "-m", "tests.fuzz.boundary", "--seed", "0", "--only", "5"],

@@ -171,6 +171,7 @@ def test_leave_racing_with_a_new_take_ends_it(make, repetitions):
         assert isinstance(race.calls[1].error(), gq.UnavailableError)
 
 
+@pytest.mark.slow
 def test_future_of_the_shortest_of_timeouts_always_ends(acc, switch_often, repeats):
     futures = [acc.submit_take(1, timeout=(repetition % 50) * 1e-6) for repetition in range(repeats(2000))]
     for future in futures:

@@ -147,6 +147,7 @@ def test_ctrl_c_at_any_moment_of_a_take_loses_nothing(make, num_interrupts, numb
     assert acc.global_step == len(results)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_interrupts", [LEAST_INTERRUPTS, pytest.param(6000, marks=pytest.mark.soak)])
 def test_ctrl_c_at_any_moment_of_submitting_a_take_loses_nothing(make, num_interrupts):
     acc = make.sparse("float64", (2, 1), reduction_type="SUM")

@@ -232,6 +232,7 @@ def test_handle_is_unpickled_by_an_unrelated_process_as_often_as_it_likes(consis
     np.testing.assert_array_equal(table[...], [1, 2, 0])
 
 
+@pytest.mark.slow
 def test_table_outlives_its_maker_and_leaves_nothing():
     shm_before = shared_files()
     here, there = multiprocessing.Pipe()
@@ -245,6 +246,7 @@ def test_table_outlives_its_maker_and_leaves_nothing():
     assert shared_files() == shm_before
 
 
+@pytest.mark.slow
 def test_child_keeps_what_its_parent_drops():
     table = gq.shared_table(3, "float32")
     table[0] = 1.0

@@ -47,6 +47,7 @@ def test_right_usage_has_no_error(cache):
     assert mypy(HERE / "usage.py", cache) == ""
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_wrong_usage_is_found_line_by_line(cache):
     expected = {n for n, line in enumerate((HERE / "wrong.py").read_text().splitlines(), 1) if "# wrong" in line}

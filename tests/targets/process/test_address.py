@@ -46,6 +46,7 @@ def test_server_below_a_folder_that_is_not_there_expect_which_one_and_what_to_do
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # Ctrl-C in a callback is only printed
 def test_server_whose_start_ctrl_c_cut_off_at_any_moment_leaves_its_address_to_the_next(tmp_path):
     moment, made = 0, []

@@ -140,6 +140,7 @@ def test_worker_whose_name_no_server_reads_is_told_so_and_nothing_has_changed(se
         assert acc.take_grad(2).workers == (1, longest)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_members", [messages.MAX_MEMBERS, messages.MAX_MEMBERS + 1])
 def test_group_of_more_members_than_a_server_reads_is_refused_and_the_session_goes_on(server, num_members):
     specs = {f"{number}": gq.DenseSpec("float32", ()) for number in range(num_members)}

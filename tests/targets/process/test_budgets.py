@@ -162,6 +162,7 @@ def test_gradient_that_is_dropped_needs_no_room(tmp_path, on_full, size):
             acc.apply_grad(*gradient, local_step=2, worker=1, sequence=2, timeout=0)
 
 
+@pytest.mark.slow
 def test_many_applies_that_wait_for_room_cost_little_more_than_one(tmp_path, monkeypatch, run_thread):
     rows, looks, recall = np.ones((20_000, 4), np.float32), [], MemoryBudget.recall
     with gq.Server(tmp_path / "server", max_bytes=800_000) as server:
@@ -213,6 +214,7 @@ def test_ctrl_c_of_an_apply_that_waits_for_room_in_the_server_leaves_nothing_tha
         assert acc.num_accumulated() == 1
 
 
+@pytest.mark.slow
 def test_blocks_that_idle_connections_would_keep_go_to_an_apply_that_waits(tmp_path, run_thread):
     rows = np.ones((20_000, 4), np.float32)
     with gq.Server(tmp_path / "server", max_bytes=1_200_000) as server:
@@ -352,6 +354,7 @@ def test_apply_is_not_refused_because_another_one_is_cut_off_while_it_looks_for_
         assert take.result().num_gradients == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on_full", ["raise", "block"])
 def test_state_waits_for_the_memory_of_a_round_that_has_just_been_taken(tmp_path, run_thread, on_full):
     rows = np.ones((20_000, 4), np.float32)

@@ -164,6 +164,7 @@ WAITS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wait", WAITS.values(), ids=WAITS)
 def test_silence_breaks_the_channel_also_if_signals_come_all_the_time(wait):
     program = f"""
@@ -224,6 +225,7 @@ WRITES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
 def test_write_to_who_has_gone_fails_and_ends_no_program_that_lets_a_signal_end_it(write):
     program = f"""

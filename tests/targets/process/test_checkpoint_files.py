@@ -103,6 +103,7 @@ def test_round_whose_engine_is_not_here_goes_on_with_the_default_one(folder):
         assert_rows(acc.take_grad(1), [0], [1.0])
 
 
+@pytest.mark.slow
 def test_forked_child_of_a_server_that_was_being_made_does_not_hold_the_folder(folder):
     # Forking beside threads is what DeprecationWarning is about: it is on purpose here.
     command = [*STRICT_PYTHON, "-W", "ignore::DeprecationWarning", "-c", FORK, str(folder)]

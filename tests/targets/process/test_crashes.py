@@ -148,6 +148,7 @@ def saves_that_wait(monkeypatch):
     return saving, may_save
 
 
+@pytest.mark.slow
 def test_round_whose_taker_dies_while_its_delivery_is_saved_comes_again(folder, monkeypatch):
     """Its take has never returned: it waits for the server to say that the delivery is on disk."""
     with serving(folder) as server:
@@ -228,6 +229,7 @@ def test_changed_round_is_saved_from_time_to_time(folder):
             wait_until(lambda: files(folder) == ["emb.safetensors"] and is_saved(), "a saved round")
 
 
+@pytest.mark.slow
 def test_delivery_that_could_not_be_saved_is_saved_although_nothing_else_changes(folder, monkeypatch):
     def write_checkpoint(*arguments, **options):
         monkeypatch.undo()

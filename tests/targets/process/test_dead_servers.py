@@ -74,6 +74,7 @@ def test_client_that_is_dropped_at_once_does_not_try_again(monkeypatch):
         sparse(server.address)
 
 
+@pytest.mark.slow
 def test_client_that_is_dropped_again_and_again_gives_up(monkeypatch):
     monkeypatch.setattr(session, "AUTHENTICATE_SECONDS", 0.0)
     monkeypatch.setattr(session, "ANSWER_SECONDS", 0.5)

@@ -151,6 +151,7 @@ def serve(address, *options):
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
+@pytest.mark.slow
 def test_serve_tells_its_metrics_over_http(tmp_path):
     key = tmp_path / "key"
     key.write_bytes(b"a key of the user's own")
@@ -185,6 +186,7 @@ def test_serve_refuses_what_is_no_port(tmp_path, where):
         assert "expected [HOST:]PORT" in process.stderr.read()
 
 
+@pytest.mark.slow
 def test_serve_says_when_it_cannot_listen_for_metrics(tmp_path):
     with serve(tmp_path / "server", "--metrics", "203.0.113.1:9100") as process:
         assert process.wait(TIMEOUT) == 1

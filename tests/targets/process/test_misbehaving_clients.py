@@ -182,6 +182,7 @@ def attack(host, number, seed):
     bystander.work(100)
 
 
+@pytest.mark.slow
 def test_nonsense_harms_neither_the_server_nor_others(host):
     attack(host, 400, seed=1)
 
@@ -236,6 +237,7 @@ def test_whatever_sizes_a_client_claims_the_round_can_be_taken(server, name, kin
     acc.close(for_all=True)
 
 
+@pytest.mark.slow
 def test_client_that_does_not_read_holds_up_no_close(tmp_path, monkeypatch):
     monkeypatch.setattr("gradquorum.targets.process.server.service._CLOSE_SECONDS", 0.1)
     with gq.Server(tmp_path / "server") as server, connect(server.address) as sock:

@@ -156,5 +156,6 @@ def test_totals_are_exact_however_often_the_server_is_killed(tmp_path, every):
         assert not board.num_resent.any()
 
 
+@pytest.mark.slow
 def test_totals_are_exact_when_the_server_is_killed_twice(tmp_path):
     run(tmp_path, 0.05, 2, 0)

@@ -14,8 +14,9 @@ ROOT = Path(__file__).parents[3]
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(500)]
 
 
-def test_every_accepted_gradient_is_in_one_take_or_named_once_and_then_in_one_take():
-    run("chaos", 15)
+@pytest.mark.parametrize("num_kills", [5, pytest.param(15, marks=pytest.mark.soak)])  # five cover each kind
+def test_every_accepted_gradient_is_in_one_take_or_named_once_and_then_in_one_take(num_kills):
+    run("chaos", num_kills)
 
 
 @pytest.mark.parametrize("num_kills", [5, pytest.param(25, marks=pytest.mark.soak)])
