@@ -54,8 +54,8 @@ set(THREADS_PREFER_PTHREAD_FLAG ON)
 find_package(Threads REQUIRED)
 
 if(GRADQUORUM_SANITIZE)
-  # Everything is instrumented, nanobind included. The first report ends the program.
-  add_compile_options(-fsanitize=${GRADQUORUM_SANITIZE} -fno-sanitize-recover=all -fno-omit-frame-pointer -g)
+  # Everything is instrumented, nanobind included. The first report ends the program, and names files and lines.
+  add_compile_options(-fsanitize=${GRADQUORUM_SANITIZE} -fno-sanitize-recover=all -fno-omit-frame-pointer -g1)
   add_link_options(-fsanitize=${GRADQUORUM_SANITIZE})
 endif()
 
@@ -78,6 +78,9 @@ if(GRADQUORUM_BUILD_TESTS)
     get_filename_component(test ${source} NAME_WE)
     add_executable(cpp_${test} ${source})
     target_link_libraries(cpp_${test} PRIVATE gradquorum_core)
+    if(GRADQUORUM_SANITIZE MATCHES "address")
+      target_compile_options(cpp_${test} PRIVATE -Og) # optimizing the instrumented kernels takes far longer than the test
+    endif()
     add_test(NAME ${test} COMMAND cpp_${test})
     set_tests_properties(${test} PROPERTIES TIMEOUT 600)
   endforeach()

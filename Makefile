@@ -178,6 +178,7 @@ soak: $(ALL_INSTALLED) $(SANITIZED)/.group-test guard ## every case on every tar
 	$(ALL)/bin/python $(PYTEST) --tier soak --require-all $(RAY_TESTS) $(PYTEST_ARGS)
 	$(call check_engine,$(INSTRUMENTED))
 	$(INSTRUMENTED) $(PYTEST) $(SANITIZER_OPTIONS) $(NATIVE_TESTS) $(PYTEST_ARGS)
+	$(call cpp_tests,thread,$(LONG_CPP_TESTS))
 	@echo "make soak: everything passed."
 
 lint: $(MAIN)/.group-lint ## ruff, mypy, and the layers of the imports
@@ -214,16 +215,23 @@ sanitize: sanitize-cpp sanitize-python ## C++ and Python tests under AddressSani
 # ThreadSanitizer of older compilers cannot start where addresses are randomised widely; setarch -R switches that off.
 WITHOUT_ASLR := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 
+# $(1): the sanitizers. $(2): the programs of cpp/tests to build and run under them.
+define cpp_tests
+	@echo "make: C++ tests under $(1)"
+	@$(MAIN)/bin/cmake -S . -B build/sanitize-$(1) -G Ninja --log-level=WARNING -DCMAKE_MAKE_PROGRAM=$(CURDIR)/$(MAIN)/bin/ninja \
+	  -DGRADQUORUM_BUILD_TESTS=ON -DGRADQUORUM_PYTHON=OFF -DGRADQUORUM_SANITIZE=$(1) \
+	  -DCMAKE_BUILD_TYPE=RelWithDebInfo -DCMAKE_COMPILE_WARNING_AS_ERROR=ON
+	@$(MAIN)/bin/cmake --build build/sanitize-$(1) --target $(addprefix cpp_,$(2))
+	@UBSAN_OPTIONS=print_stacktrace=1 TSAN_OPTIONS=halt_on_error=1 $(WITHOUT_ASLR) $(MAIN)/bin/ctest --test-dir build/sanitize-$(1) \
+	  --tests-regex "^($$(echo $(2) | tr ' ' '|'))$$" --parallel 2 --output-on-failure --no-tests=error
+endef
+CPP_TESTS := $(basename $(notdir $(wildcard cpp/tests/*.cpp)))
+# These are about arithmetic and memory, and take minutes under ThreadSanitizer: `make soak` runs them there.
+LONG_CPP_TESTS := alloc half sketch unit
+
 sanitize-cpp: $(MAIN)/.package
-	@set -e; for sanitizer in address,undefined thread; do \
-	  echo "make: C++ tests under $$sanitizer"; \
-	  $(MAIN)/bin/cmake -S . -B build/sanitize-$$sanitizer -G Ninja --log-level=WARNING -DCMAKE_MAKE_PROGRAM=$(CURDIR)/$(MAIN)/bin/ninja \
-	    -DGRADQUORUM_BUILD_TESTS=ON -DGRADQUORUM_PYTHON=OFF -DGRADQUORUM_SANITIZE=$$sanitizer \
-	    -DCMAKE_BUILD_TYPE=RelWithDebInfo -DCMAKE_COMPILE_WARNING_AS_ERROR=ON; \
-	  $(MAIN)/bin/cmake --build build/sanitize-$$sanitizer; \
-	  UBSAN_OPTIONS=print_stacktrace=1 TSAN_OPTIONS=halt_on_error=1 \
-	    $(WITHOUT_ASLR) $(MAIN)/bin/ctest --test-dir build/sanitize-$$sanitizer --output-on-failure --no-tests=error; \
-	done
+	$(call cpp_tests,address$(comma)undefined,$(CPP_TESTS))
+	$(call cpp_tests,thread,$(filter-out $(LONG_CPP_TESTS),$(CPP_TESTS)))
 
 # The interpreter itself is not instrumented, so the runtime must be loaded before it, and libstdc++ with it (the runtime wraps
 # the throwing of exceptions). Leaks are not reported: the interpreter's own would drown ours. PYTHONMALLOC gives each object its own bounds.
