@@ -1,5 +1,7 @@
 """The kernels of the row optimizers: their formulas, and the same bits whatever the engine, processor or threads."""
 
+import contextlib
+
 import numpy as np
 import pytest
 
@@ -116,3 +118,12 @@ def test_native_kernels_refuse_arrays_that_do_not_fit(wrong):
     with pytest.raises((TypeError, ValueError)):
         get_engine("native").update_rows(UPDATES["adagrad"], **arguments)
     assert (arguments["table"] == 1).all()
+
+
+@pytest.mark.parametrize("rule", [*UPDATES, "lion"])
+@pytest.mark.parametrize("rule_of_state", UPDATES)
+def test_step_of_no_rows_tells_whether_the_state_fits_the_rule(engine, rule, rule_of_state):
+    table, *state = arrays_for(rule_of_state, 0, 3, "float32")
+    refusal = pytest.raises((TypeError, ValueError), match=r"state|rule")
+    with contextlib.nullcontext() if rule == rule_of_state else refusal:
+        get_engine(engine).update_rows(RowUpdate(rule, 0.1), table, tuple(state), np.empty(0, np.int64), table.copy())

@@ -18,7 +18,7 @@ from gradquorum.core.engine import keys
 from gradquorum.core.engine.interface import AbstractDenseReducer, AbstractEngine, AbstractSparseReducer, Block
 from gradquorum.core.engine.partition import split
 from gradquorum.core.engine.records import DenseParts, IdGroups, ReducerSpec, SparseParts
-from gradquorum.core.engine.row_updates import RowUpdate, step_rows
+from gradquorum.core.engine.row_updates import RowUpdate, check_state, step_rows
 
 
 class _SparseBlock(NamedTuple):
@@ -233,6 +233,7 @@ class ReferenceEngine(AbstractEngine):
         values: NDArray[Any],
         num_threads: int | None = None,
     ) -> None:
+        check_state(update, table, state)
         if indices is not None:
             _check_in_table(indices, table)
             indices, values = _coalesce(indices, values, table.dtype)

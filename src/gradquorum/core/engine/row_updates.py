@@ -34,6 +34,15 @@ class RowUpdate(NamedTuple):
     rate2: float = 0.0
 
 
+def check_state(update: RowUpdate, table: NDArray[Any], state: Sequence[NDArray[Any]]) -> None:
+    """Raise ValueError unless the rule is known, and `state` is what it keeps for this table."""
+    shapes = {"sgd": [], "adagrad": [table.shape], "rowwise_adagrad": [(len(table), 1)], "adam": [table.shape] * 2}
+    if update.rule not in shapes:
+        raise ValueError(f"rule: expected one of {', '.join(shapes)}, got {update.rule!r}")
+    if (got := [array.shape for array in state]) != shapes[update.rule]:
+        raise ValueError(f"state: expected arrays of the shapes {shapes[update.rule]} for {update.rule}, got {got}")
+
+
 def step_rows(
     update: RowUpdate, table: NDArray[Any], state: Sequence[NDArray[Any]], rows: Any, gradient: NDArray[Any]
 ) -> None:
