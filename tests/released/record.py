@@ -76,4 +76,7 @@ def _one_entry_a_line(content):
 
 
 if __name__ == "__main__":
+    from tests.released import models  # needs PyTorch, which the tests that import this file may lack
+
     record(Path(__file__).parent / gq.__version__)
+    models.record(Path(__file__).parent / gq.__version__ / "models")

@@ -97,3 +97,22 @@ def test_folder_of_a_server_opens_and_pickled_handles_attach_to_it(release, tmp_
             with load(text.replace(ADDRESS, server.address)) as acc:
                 assert type(acc) is samples.ROUNDS[name][0]
                 assert samples.drain(acc) == read(release, "rounds")[name], name
+
+
+@pytest.mark.frameworks
+@pytest.mark.parametrize("form", ["pickle", "states"])
+@pytest.mark.parametrize(
+    "file", sorted(Path(__file__).parent.glob("*/models/*-resumed.pt")), ids=lambda file: file.parts[-3] + file.stem
+)
+def test_saved_model_trains_on_as_it_did(file, form):
+    torch, models = pytest.importorskip("torch"), pytest.importorskip("tests.released.models")
+    name = file.name.partition("-")[0]
+    saved = torch.load(file.with_name(f"{name}-{form}.pt"), weights_only=form == "states")
+    if form == "pickle":
+        model, optimizer, gradient = saved
+        assert gradient.rows.shape == (len(gradient.ids), 3)
+    else:
+        model, optimizer = models.make(name)
+        model.load_state_dict(saved[0])
+        optimizer.load_state_dict(saved[1])
+    torch.testing.assert_close(models.resume(model, optimizer), torch.load(file))
