@@ -181,11 +181,12 @@ soak: $(ALL_INSTALLED) $(SANITIZED)/.group-test guard ## every case on every tar
 	$(call cpp_tests,thread,$(LONG_CPP_TESTS))
 	@echo "make soak: everything passed."
 
-lint: $(MAIN)/.group-lint ## ruff, mypy, and the layers of the imports
-	$(MAIN)/bin/ruff check .
-	$(MAIN)/bin/ruff format --check .
-	$(MAIN)/bin/mypy
-	$(MAIN)/bin/lint-imports --no-logo
+# mypy reads PyTorch's types, and the tests of $(MAIN) must run without any framework.
+lint: $(ALL)/.group-lint ## ruff, mypy, and the layers of the imports
+	$(ALL)/bin/ruff check .
+	$(ALL)/bin/ruff format --check .
+	$(ALL)/bin/mypy
+	$(ALL)/bin/lint-imports --no-logo
 	@echo "make lint: nothing to complain about."
 
 docs: $(MAIN)/.group-docs $(MAIN)/.group-test ## the manual and the reference as a site, in build/site

@@ -13,6 +13,7 @@
 
 import collections
 import zlib
+from pathlib import Path
 
 import pytest
 
@@ -20,7 +21,7 @@ from tests.support import available_engines
 
 TIERS = QUICK, CI, SOAK = ("quick", "ci", "soak")
 DEFAULT_ENGINE = available_engines()[-1]
-FRAMEWORK_FOLDERS = {"jax", "tensorflow", "torch"}
+FRAMEWORK_FOLDERS = [Path(__file__).with_name(name) for name in ("jax", "tensorflow", "torch")]
 
 IN_PROCESS = {"round_of", "GatedMerges", "reducer_class", "clock", "growth", "_fail_allocation_after"}
 """Helpers that look into the process of a round, or stop its merges or its clock. None of them reaches an actor."""
@@ -106,7 +107,7 @@ def pytest_collection_modifyitems(config, items):
     for case in items:
         if target_of(case) == "ray":
             case.add_marker("ray")
-        if case.path.parent.name in FRAMEWORK_FOLDERS:
+        if any(case.path.is_relative_to(folder) for folder in FRAMEWORK_FOLDERS):
             case.add_marker("frameworks")
         if _is_on_reference(case):
             case.add_marker("reference")

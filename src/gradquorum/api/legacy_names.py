@@ -24,9 +24,34 @@ MOVED = {
     "specs": ["core.inputs.specs"],
     "staleness": ["core.inputs.staleness"],
     "targets.ray.where": ["targets.ray.options"],
+    "torch.arguments": ["torch.tensors", "torch.micro_batches.arguments"],
+    "torch.dense_weight": ["torch.weights.dense"],
+    "torch.embeddings": ["torch.nn.embeddings"],
+    "torch.fused": ["torch.optim._steps"],
+    "torch.fused_bags": ["torch.nn.fuse"],
+    "torch.handed_out": ["torch.micro_batches.handed_out"],
+    "torch.keyed": ["torch.nn.keyed"],
+    "torch.keyed_gradient": ["torch.weights.gradients"],
+    "torch.keyed_weight": ["torch.weights.keyed"],
+    "torch.loss_scale": ["torch.micro_batches.loss_scale"],
+    "torch.member_weight": ["torch.weights.base"],
+    "torch.module_table": ["torch.weights.module_table"],
+    "torch.parameters": ["torch.replicas.parameters"],
+    "torch.pool.job": ["torch.pool.worker"],
+    "torch.pool.memory": ["torch.pool.local.memory"],
+    "torch.pool.on_ray": ["torch.pool.ray.placement"],
+    "torch.pool.one_machine": ["torch.pool.local.placement"],
+    "torch.pool.sharded_tables": ["torch.pool.ray.tables"],
+    "torch.pool.sharded_weight": ["torch.weights.sharded"],
+    "torch.pool.table_optimizers": ["torch.pool.ray.optimizers"],
+    "torch.pool.table_round": ["torch.pool.ray.round"],
+    "torch.pool.tensors": ["torch.pool.pickling"],
+    "torch.pool.work": ["torch.pool.chief"],
+    "torch.stand_ins": ["torch.replicas.copying"],
+    "torch.table_weight": ["torch.weights.table"],
     "workers": ["api.workers"],
 }
-"""The modules of release 0.1.0 that defined a public name, and the modules that have their names now."""
+"""The released modules that programs or pickles may name, and the modules that have their names now."""
 
 _PREFIX = "gradquorum."
 

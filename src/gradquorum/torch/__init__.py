@@ -22,15 +22,15 @@ from gradquorum.api.legacy_names import set_public_module as _set_public_module
 from gradquorum.core.engine import share_openmp_threads as _share_openmp_threads
 from gradquorum.torch.assignment import assign_grads
 from gradquorum.torch.clipping import clip_grad_norm_
-from gradquorum.torch.embeddings import Embedding, EmbeddingBag
-from gradquorum.torch.fused_bags import fuse
 from gradquorum.torch.gradients import apply_grad, take_grad
-from gradquorum.torch.keyed import KeyedEmbedding, KeyedEmbeddingBag
-from gradquorum.torch.micro_batches import MicroBatchAccumulator
+from gradquorum.torch.micro_batches.accumulator import MicroBatchAccumulator
 from gradquorum.torch.modules import module_specs
-from gradquorum.torch.parameters import load_parameters, make_parameters
+from gradquorum.torch.nn.embeddings import Embedding, EmbeddingBag
+from gradquorum.torch.nn.fuse import fuse
+from gradquorum.torch.nn.keyed import KeyedEmbedding, KeyedEmbeddingBag
 from gradquorum.torch.pool.pool import WorkerPool
-from gradquorum.torch.replicas import fetch, make_replica
+from gradquorum.torch.replicas.parameters import load_parameters, make_parameters
+from gradquorum.torch.replicas.replica import fetch, make_replica
 
 __all__ = [
     "Embedding",

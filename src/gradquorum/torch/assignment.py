@@ -12,9 +12,9 @@ import torch
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError, InvalidDTypeError
 from gradquorum.core.inputs.names import renamed
 from gradquorum.core.values.gradients import GroupGradient, IndexedSlices, SparseGradient
-from gradquorum.torch.arguments import gradient_dtype
-from gradquorum.torch.gradients import as_sparse_grad, as_tensor, like_parameter, without_rows
-from gradquorum.torch.keyed_weight import is_keyed
+from gradquorum.torch.gradients import as_sparse_grad, without_rows
+from gradquorum.torch.tensors import as_tensor, gradient_dtype, like_parameter
+from gradquorum.torch.weights.keyed import is_keyed
 
 
 def assign_grads(parameters: Any, gradients: Any) -> None:

@@ -14,9 +14,7 @@ from numpy.typing import NDArray
 
 from gradquorum.core.engine import engine_name, get_engine
 from gradquorum.core.engine.records import IdGroups
-
-COVERED_DTYPES = (torch.float32, torch.float64)
-"""Those that the kernels cover."""
+from gradquorum.torch.tensors import COVERED_DTYPES, as_sparse
 
 
 class Bags(NamedTuple):
@@ -63,7 +61,7 @@ def sum_bags(rows: Any, bags: Bags, transposed: Bags, shape: tuple[int, ...] | N
     return _Sum.apply(rows, bags, transposed, shape)
 
 
-class _Sum(torch.autograd.Function):  # type: ignore[misc]
+class _Sum(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, rows: Any, bags: Bags, transposed: Bags, shape: tuple[int, ...] | None) -> Any:
         ctx.back = transposed, bags
@@ -75,12 +73,6 @@ class _Sum(torch.autograd.Function):  # type: ignore[misc]
     @staticmethod
     def backward(ctx: Any, grad: Any) -> tuple[Any, ...]:
         return sum_bags(grad.reshape(grad.shape[:-1].numel(), grad.shape[-1]), *ctx.back), None, None, None
-
-
-def as_sparse(ids: NDArray[np.int64], rows: Any, shape: Any) -> Any:
-    """Return ascending, distinct ids and their rows as a sparse tensor on the same memory."""
-    indices = torch.from_numpy(ids[None])
-    return torch.sparse_coo_tensor(indices, rows, shape, device="cpu", is_coalesced=True, check_invariants=False)
 
 
 def coalesced(grad: Any) -> Any:

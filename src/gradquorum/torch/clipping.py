@@ -8,12 +8,12 @@ from typing import Any
 
 import torch
 
-from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.values.norms import Norm
 from gradquorum.torch.bags import coalesced
+from gradquorum.torch.tensors import check_order
 
 
-@torch.no_grad()  # type: ignore[untyped-decorator]
+@torch.no_grad()
 def clip_grad_norm_(
     parameters: torch.Tensor | Iterable[torch.Tensor],
     max_norm: float,
@@ -53,7 +53,7 @@ def clip_grad_norm_(
     dense = [one for one in parameters if one.grad is not None and not one.grad.is_sparse]
     order = check_order(norm_type) if sparse else float(norm_type)
     # A subclass, such as a gradient on the shards, measures and scales itself.
-    grads = [coalesced(one.grad) if type(one.grad) is torch.Tensor else one.grad for one in sparse]
+    grads: list[Any] = [coalesced(one.grad) if type(one.grad) is torch.Tensor else one.grad for one in sparse]
     parts = [grad.values() if type(grad) is torch.Tensor else grad.norm(order) for grad in grads]
     parts = [one.grad for one in dense] + [part for part in parts if part.numel()]
     norm = torch.nn.utils.get_total_norm(parts, order, error_if_nonfinite, foreach)
@@ -63,14 +63,6 @@ def clip_grad_norm_(
         # Not in place: autograd lets the sparse gradients of two tables share their values.
         parameter.grad = grad * factor.to(grad.device) if type(grad) is torch.Tensor else grad.mul_(factor)
     return norm
-
-
-def check_order(norm_type: Any) -> float:
-    """Return the order of a norm to which the zeros that a sparse gradient leaves out add nothing."""
-    order = 2.0 if norm_type == "fro" else float(norm_type)
-    if not order > 0:
-        raise InvalidArgumentError(f"norm_type: expected a number above 0 for sparse gradients, got {norm_type!r}")
-    return order
 
 
 def scale_down(gradients: list[Any], max_norm: float) -> float:

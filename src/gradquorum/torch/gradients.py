@@ -15,7 +15,6 @@ from gradquorum.api.accumulators import ConditionalAccumulatorBase, SparseCondit
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.api.internal import member_of, members_of, offer, spec_of, take_as
-from gradquorum.core.dtypes import is_bfloat16
 from gradquorum.core.engine import coo_memory, coo_tensors
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arrays import MAX_INT64
@@ -23,11 +22,11 @@ from gradquorum.core.inputs.names import renamed
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.core.rounds.records import Merged
 from gradquorum.core.values.receipts import ApplyReceipt
-from gradquorum.torch.bags import as_sparse
-from gradquorum.torch.keyed_gradient import KeyedGradient
-from gradquorum.torch.keyed_weight import is_keyed
 from gradquorum.torch.layouts import for_member
-from gradquorum.torch.replicas import offered_gradients
+from gradquorum.torch.replicas.replica import offered_gradients
+from gradquorum.torch.tensors import as_sparse, as_tensor
+from gradquorum.torch.weights.gradients import KeyedGradient
+from gradquorum.torch.weights.keyed import is_keyed
 
 _Tensor, _Parameter = torch.Tensor, torch.nn.Parameter
 _sparse_coo_tensor = torch.sparse_coo_tensor
@@ -240,13 +239,6 @@ def _as_any_tensor(name: str, spec: SparseSpec | DenseSpec, member: Any, device:
     return tensor if device is None else tensor.to(device)
 
 
-def like_parameter(grad: Any, parameter: Any) -> Any:
-    """Return a gradient on its parameter's device and, if dense, with its strides: fused optimizers need both."""
-    if grad.layout is not torch.strided or grad.stride() == parameter.stride():
-        return grad.to(parameter.device)
-    return torch.empty_like(parameter, dtype=grad.dtype, requires_grad=False).copy_(grad)
-
-
 def without_rows(parameter: Any, dtype: Any) -> Any:
     """Return an empty sparse gradient for a parameter."""
     indices, values = torch.empty((1, 0), dtype=torch.int64), torch.empty((0, *parameter.shape[1:]), dtype=dtype)
@@ -254,13 +246,6 @@ def without_rows(parameter: Any, dtype: Any) -> Any:
         return KeyedGradient(np.empty(0, np.int64), values.to(parameter.device))
     grad = torch.sparse_coo_tensor(indices, values, parameter.shape, is_coalesced=True, check_invariants=False)
     return grad.to(parameter.device)
-
-
-def as_tensor(array: NDArray[Any]) -> Any:
-    """Return a tensor that shares an array's memory."""
-    if is_bfloat16(array.dtype):
-        return torch.from_numpy(array.view(np.int16)).view(torch.bfloat16)
-    return torch.from_numpy(array)
 
 
 def as_sparse_grad(parameter: Any, indices: NDArray[np.int64], values: NDArray[Any]) -> Any:

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.frameworks import from_torch
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
-from gradquorum.torch.keyed_gradient import KeyedGradient, as_slices
+from gradquorum.torch.weights.gradients import KeyedGradient, as_slices
 
 
 def for_member(what: str, grad: Any, spec: SparseSpec | DenseSpec | None) -> Any:

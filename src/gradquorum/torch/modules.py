@@ -1,15 +1,67 @@
-"""Group specs for the parameters of a module."""
+"""The survey of a model's tables, and group specs for its parameters."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import NamedTuple
 
 import torch
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.specs import DenseSpec, Reduction, SparseSpec
-from gradquorum.torch.arguments import check_parameters, form_of
-from gradquorum.torch.keyed_weight import is_keyed
+from gradquorum.torch.tensors import check_parameters, form_of
+from gradquorum.torch.weights.keyed import is_keyed
+
+EMBEDDINGS = (torch.nn.Embedding, torch.nn.EmbeddingBag)
+
+
+class Usage(NamedTuple):
+    """A parameter of a model, and how the model holds it.
+
+    Attributes:
+        name: its name in `named_parameters`.
+        weight: the parameter.
+        owners: each module that has it, with the name of the attribute.
+    """
+
+    name: str
+    weight: torch.nn.Parameter
+    owners: list[tuple[torch.nn.Module, str]]
+
+    @property
+    def embeddings(self) -> list[torch.nn.Embedding | torch.nn.EmbeddingBag]:
+        """The embeddings of PyTorch whose weight it is."""
+        return [module for module, name in self.owners if isinstance(module, EMBEDDINGS) and name == "weight"]
+
+    @property
+    def is_table(self) -> bool:
+        """Whether it is the weight of embeddings, and no other kind of layer shares it."""
+        return len(self.embeddings) == len(self.owners)
+
+    @property
+    def has_sparse_gradients(self) -> bool:
+        """Whether it is a keyed table, or only embeddings with ``sparse=True`` have it."""
+        return is_keyed(self.weight) or all(isinstance(one, EMBEDDINGS) and one.sparse for one, _ in self.owners)
+
+
+def survey(model: torch.nn.Module) -> list[Usage]:
+    """Return the usage of each parameter, in the order of `named_parameters`."""
+    found = {id(weight): Usage(name, weight, []) for name, weight in model.named_parameters()}
+    for module in model.modules():
+        for name, weight in module.named_parameters(recurse=False, remove_duplicate=False):
+            if id(weight) in found:  # A model may override `named_parameters` to hide some.
+                found[id(weight)].owners.append((module, name))
+    return list(found.values())
+
+
+def sparse_tables(model: torch.nn.Module) -> set[int]:
+    """Return the `id` of each parameter whose gradients are expected to be sparse."""
+    return {id(usage.weight) for usage in survey(model) if usage.has_sparse_gradients}
+
+
+def check_model(model: object) -> None:
+    """Refuse what is no module."""
+    if not isinstance(model, torch.nn.Module):
+        raise InvalidArgumentError(f"model: expected a torch.nn.Module, got {type(model).__name__}")
 
 
 def module_specs(module: torch.nn.Module, reduction_type: Reduction = "MEAN") -> dict[str, SparseSpec | DenseSpec]:
@@ -52,18 +104,7 @@ def module_specs(module: torch.nn.Module, reduction_type: Reduction = "MEAN") ->
     return specs
 
 
-def sparse_spec(parameter: Any, dtype: Any, reduction_type: Reduction) -> SparseSpec:
+def sparse_spec(parameter: torch.Tensor, dtype: torch.dtype, reduction_type: Reduction) -> SparseSpec:
     """Return the member for the sparse gradients of a parameter."""
     shape, keyed = tuple(parameter.shape), is_keyed(parameter)
     return SparseSpec(dtype, (None, *shape[1:]) if keyed else shape, reduction_type, keyed=keyed)
-
-
-def sparse_tables(module: torch.nn.Module) -> set[int]:
-    """Return the `id` of each keyed table, and of each parameter that only embeddings with ``sparse=True`` have."""
-    sparse: set[int] = set()
-    dense: set[int] = set()
-    for part in module.modules():
-        has_sparse = isinstance(part, torch.nn.Embedding | torch.nn.EmbeddingBag) and part.sparse
-        (sparse if has_sparse else dense).update(map(id, part.parameters(recurse=False)))
-    keyed = {id(parameter) for parameter in module.parameters() if is_keyed(parameter)}
-    return keyed | (sparse - dense)  # one that is shared with another kind of layer gets dense gradients from that

@@ -1,1 +1,1 @@
-"""`WorkerPool` for PyTorch: the chief's side of a loop is in `work.py`, and a worker's in `job.py`."""
+"""`WorkerPool` for PyTorch: the chief's side of a loop is in `chief.py`, and a worker's in `worker.py`."""

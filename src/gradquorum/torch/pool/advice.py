@@ -11,7 +11,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 _LARGE_TABLE = 1 << 20
-"""Numbers."""
+"""Warn if an embedding with at least this many elements gets a dense gradient."""
 
 _logger = logging.getLogger("gradquorum")
 

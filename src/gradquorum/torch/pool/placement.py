@@ -20,10 +20,10 @@ class AbstractLink(ABC):
         raise AssertionError(f"this placement has no parcel {key!r}")
 
     @abstractmethod
-    def computing(self, parameters: Mapping[str, Any], is_careful: bool) -> contextlib.AbstractContextManager[None]:
+    def computing(self, parameters: Mapping[str, Any], trace_writes: bool) -> contextlib.AbstractContextManager[None]:
         """Surround a batch, and raise `write_error` if it has written to a parameter behind autograd's back.
 
-        A worker `is_careful` in its first batch, and in one of which another has died: then it may take longer.
+        `trace_writes` is set for a worker's first batch, and for one of which another has died. It may take time.
         """
 
     @abstractmethod

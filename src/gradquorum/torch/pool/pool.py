@@ -11,12 +11,12 @@ import torch
 from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.pool.loop import AbstractPool, Chief, Steps
-from gradquorum.torch.parameters import check_model
+from gradquorum.torch.modules import check_model
 from gradquorum.torch.pool.advice import Advisor
-from gradquorum.torch.pool.on_ray import RayPlacement
-from gradquorum.torch.pool.one_machine import SharedPlacement
+from gradquorum.torch.pool.chief import Backward, BackwardStep, parts_of
+from gradquorum.torch.pool.local.placement import SharedPlacement
 from gradquorum.torch.pool.placement import AbstractPlacement
-from gradquorum.torch.pool.work import Backward, BackwardStep, parts_of
+from gradquorum.torch.pool.ray.placement import RayPlacement
 
 
 class WorkerPool(AbstractPool):
@@ -76,7 +76,7 @@ class WorkerPool(AbstractPool):
         )
         with contextlib.ExitStack() as undo:
             undo.callback(self._placement.close)
-            self._chief.start(["gradquorum.torch.pool.job"], target is not None, worker_options)
+            self._chief.start(["gradquorum.torch.pool.worker"], target is not None, worker_options)
             undo.callback(self._chief.close)
             self._placement.prepare(parts_of(model).parameters)
             undo.pop_all()

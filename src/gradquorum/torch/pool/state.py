@@ -15,7 +15,8 @@ import numpy as np
 import torch
 
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.torch.pool.tensors import bytes_of
+from gradquorum.torch import _compat
+from gradquorum.torch.pool.pickling import bytes_of
 
 Key = tuple[int, bool, str]
 """The number of a module, whether it is a buffer, and its name."""
@@ -67,12 +68,12 @@ class ModelState:
             attributes = vars(module)
             for name in attributes.keys() - _OF_EVERY_MODULE:
                 yield (number, False, name), attributes[name]
-            for name, value in attributes["_buffers"].items():
+            for name, value in _compat.own_buffers(module).items():
                 yield (number, True, name), value
 
     def _holder(self, key: Key) -> dict[str, Any]:
-        attributes: dict[str, Any] = vars(self._modules[key[0]])
-        return attributes["_buffers"] if key[1] else attributes
+        module = self._modules[key[0]]
+        return _compat.own_buffers(module) if key[1] else vars(module)
 
     def name_of(self, key: Key) -> str:
         """Return the dotted name of an entry."""
@@ -136,7 +137,7 @@ class ModelState:
             checksum = zlib.crc32(_bytes(value)) if is_read else None
             if isinstance(value, np.ndarray):
                 return value.shape, checksum
-            version = None if value.is_inference() else value._version  # noqa: SLF001
+            version = None if value.is_inference() else _compat.version_of(value)
             return value.shape, value.dtype, checksum, version, _is_dense(value) and value.data_ptr()
         items = _items(value)
         if items is None or depth == _MAX_DEPTH:

@@ -1,0 +1,130 @@
+"""Every private name of PyTorch that the package uses, and what needs it.
+
+A new release of PyTorch may drop any of them. The package still imports then, and only the features that need the name
+raise `ImportError`. Not listed are the names that PyTorch documents in spite of their underscore: `_indices`, `_values`
+and `_nnz` of sparse tensors, and the methods that a module or an optimizer overrides.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections import OrderedDict
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import Any, NoReturn, Protocol, TypeVar
+
+import torch
+from torch import Tensor, nn
+
+T = TypeVar("T", bound=Tensor)
+Hook = Callable[..., object]
+
+
+def _missing(name: str, needed_by: str) -> ImportError:
+    return ImportError(
+        f"{needed_by}: expected a PyTorch that has {name}, got {torch.__version__}, which lacks it; upgrade "
+        "gradquorum, or install an earlier PyTorch"
+    )
+
+
+def _function(path: str, needed_by: str) -> Any:
+    """Return a function or class below `torch`. If it is missing, return a function that says so when it is called."""
+
+    def refuse(*args: object, **kwargs: object) -> NoReturn:
+        raise _missing(f"torch.{path}", needed_by)
+
+    try:
+        return operator.attrgetter(path)(torch)
+    except AttributeError:
+        return refuse
+
+
+def _attribute(name: str, needed_by: str) -> Callable[[object], Any]:
+    """Return a function that reads a private attribute of an object."""
+
+    def read(owner: object) -> Any:
+        try:
+            return getattr(owner, name)
+        except AttributeError:
+            raise _missing(f"{type(owner).__name__}.{name}", needed_by) from None
+
+    return read
+
+
+# Tensor subclasses
+
+
+class _MakeSubclass(Protocol):
+    def __call__(self, kind: type[T], like: object, /, *args: object, **options: object) -> T: ...
+
+
+_SUBCLASSES = "keyed tables, replicas and pools"
+
+unguarded: Callable[[], AbstractContextManager[None]] = _function("_C.DisableTorchFunctionSubclass", _SUBCLASSES)
+"""Returns a block in which the `__torch_function__` of subclasses is not called."""
+no_torch_function = _function("_C._disabled_torch_function_impl", _SUBCLASSES)
+"""The `__torch_function__` of a subclass that has only a `__torch_dispatch__`."""
+make_subclass: _MakeSubclass = _function("Tensor._make_subclass", _SUBCLASSES)
+"""Takes a class, a tensor and `requires_grad`, and returns a leaf of that class on the tensor's memory."""
+make_wrapper_subclass: _MakeSubclass = _function("Tensor._make_wrapper_subclass", _SUBCLASSES)
+"""Takes a class and a shape, and returns a tensor of that class without memory."""
+swap_contents: Callable[[Tensor, Tensor], None] = _function("_C._swap_tensor_impl", "a pool on Ray")
+"""Swaps what two tensors hold. Unlike `torch.utils.swap_tensors`, it lets their views and graphs live on."""
+is_alias_of: Callable[[Tensor, Tensor], bool] = _function("_C._is_alias_of", "replicas")
+"""Tells whether two tensors have one storage."""
+
+# Autograd
+
+version_of: Callable[[Tensor], int] = _attribute("_version", "replicas and pools")
+"""Returns the number of a tensor's changes in place."""
+are_transforms_active: Callable[[], bool] = _function("_C._are_functorch_transforms_active", "fuse")
+"""Tells whether this code runs under `torch.func`."""
+_hooks_before = _attribute("_backward_hooks", _SUBCLASSES)
+_hooks_after = _attribute("_post_accumulate_grad_hooks", _SUBCLASSES)
+
+
+def gradient_hooks(parameter: Tensor) -> tuple[dict[int, Hook], dict[int, Hook]]:
+    """Return the hooks that run before a parameter's gradient is accumulated, and those that run after that."""
+    return _hooks_before(parameter) or {}, _hooks_after(parameter) or {}
+
+
+_scaler_states = _attribute("_per_optimizer_states", "MicroBatchAccumulator(scaler=)")
+
+
+def has_unscaled(scaler: object) -> bool:
+    """Tell whether this is a `GradScaler` that has unscaled gradients since its last update."""
+    if not isinstance(scaler, torch.GradScaler) or not scaler.is_enabled():
+        return False
+    return any(state["stage"].name == "UNSCALED" for state in _scaler_states(scaler).values())
+
+
+# Modules
+
+own_parameters: Callable[[nn.Module], dict[str, Tensor | None]] = _attribute("_parameters", "fuse and pools")
+"""Returns the dict in which a module keeps its parameters. Reading it computes no parametrized weight."""
+own_buffers: Callable[[nn.Module], dict[str, Tensor | None]] = _attribute("_buffers", "pools")
+"""Returns the dict in which a module keeps its buffers."""
+load_hooks: Callable[[nn.Module], dict[int, Hook]] = _attribute("_load_state_dict_pre_hooks", "keyed tables")
+"""Returns the hooks that a module must run before it loads a state."""
+GRAPH_ATTRIBUTE = "_graph"
+"""The attribute of a `torch.fx.GraphModule` that a pool's workers do not get. Under another name it would be sent."""
+
+_CALL_HOOKS = [
+    _attribute(f"_{kind}_hooks", "fuse, replicas and pools")
+    for kind in ("forward_pre", "forward", "backward_pre", "backward")
+]
+
+
+def call_hooks(module: nn.Module) -> list[OrderedDict[int, Hook]]:
+    """Return a module's hooks: those before and after its forward pass, then before and after its backward pass."""
+    return [read(module) for read in _CALL_HOOKS]
+
+
+def set_forward_hooks(module: nn.Module, key: int, before: Hook, after: Hook) -> None:
+    """Register two hooks that take keyword arguments, under a key of our choice. `after` runs before the user's."""
+    for name in "_forward_pre_hooks_with_kwargs", "_forward_hooks_with_kwargs":
+        _attribute(name, "fuse")(module)[key] = True
+    hooks_before, hooks_after, _, _ = call_hooks(module)
+    hooks_before[key] = before
+    hooks_after[key] = after
+    hooks_after.move_to_end(key, last=False)

@@ -1,0 +1,344 @@
+"""Gradient accumulation over micro-batches."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Iterable
+from typing import Any, Literal, SupportsFloat
+
+import torch
+
+from gradquorum.api.groups import AccumulatorGroup
+from gradquorum.api.internal import target_of
+from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
+from gradquorum.core.inputs.arguments import check_count
+from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
+from gradquorum.core.values.gradients import GroupGradient, SparseGradient
+from gradquorum.targets.local import LocalTarget
+from gradquorum.torch.clipping import is_finite, scale_down
+from gradquorum.torch.gradients import as_sparse_grad
+from gradquorum.torch.layouts import as_dense, as_rows, touched_rows
+from gradquorum.torch.micro_batches.arguments import check_forms, check_max_norm
+from gradquorum.torch.micro_batches.handed_out import HandedOut
+from gradquorum.torch.micro_batches.loss_scale import LossScale
+from gradquorum.torch.modules import sparse_spec
+from gradquorum.torch.tensors import as_tensor, check_parameters, form_of, like_parameter
+
+GROWTH = 2.0
+"""Compact when the held rows are this many times the distinct ones: memory matters more than time here."""
+WARN_AFTER_SKIPPED = 10
+"""Warn after this many consecutive skipped micro-batches: the optimizer makes no progress meanwhile."""
+
+_logger = logging.getLogger("gradquorum")
+
+
+class MicroBatchAccumulator:
+    """Accumulates the gradients of several micro-batches with little memory and time, especially sparse ones.
+
+    PyTorch adds sparse gradients by keeping all their rows, and copies them all with each new one. Here rows with the
+    same id are added, so memory is proportional to the distinct rows.
+
+    Call `step()` after each backward pass. It moves every `.grad` in, leaving None there. After `steps` micro-batches
+    it puts the merged gradients into `.grad` and returns True: then let the optimizer step, and zero its gradients.
+
+    With ``"MEAN_BY_COUNT"``, a merged row is the sum of the rows from all micro-batches, divided by the number of
+    micro-batches. If the loss is a mean and the micro-batches have the same size, this is the gradient of one batch of
+    them all. ``"SUM"`` does not divide, ``"MEAN"`` divides by the number of micro-batches that touched the row, and
+    ``"MEAN_BY_WEIGHT"`` by the sum of the weights passed to `step`.
+
+    Args:
+        params: the parameters, such as `model.parameters()`. A parameter may get sparse gradients (`Embedding`,
+            `EmbeddingBag`), dense ones, or both in turn; then the merged one is dense, and for ``"MEAN"`` a dense one
+            touches its rows that are not all zero.
+        steps: micro-batches to merge, 1 or more.
+        reduction_type: see above.
+        on_nonfinite: ``"skip"`` drops a micro-batch with a NaN or an infinity in any gradient; it counts in
+            `num_skipped` and not towards `steps`. ``"raise"`` refuses it, ``"keep"`` keeps it.
+        max_norm: limit for the 2-norm of all merged gradients together; if it is exceeded, they are scaled down. None
+            for no limit.
+        scaler: the `torch.amp.GradScaler` that scales the losses, if any. The merged gradients stay scaled for
+            `scaler.step`, while `max_norm` and `total_norm` refer to the unscaled ones. No micro-batch is skipped: an
+            overflow stays in the merged gradient, so that the scaler skips the step and lowers its scale.
+
+    Raises:
+        InvalidArgumentError: an argument is invalid.
+        InvalidDTypeError: the dtype of a parameter is not supported.
+
+    Threads:
+        Use it from one thread at a time. Its round lives in this process, even after `gradquorum.connect`.
+
+    Example:
+        >>> import torch, gradquorum.torch as gqt
+        >>> embedding = torch.nn.Embedding(10, 2, sparse=True)
+        >>> optimizer = torch.optim.SGD(embedding.parameters(), lr=0.1)
+        >>> micro_batches = gqt.MicroBatchAccumulator(embedding.parameters(), steps=2)
+        >>> for ids in ([7, 1], [1, 1], [2, 3]):
+        ...     embedding(torch.tensor(ids)).sum().backward()
+        ...     if micro_batches.step():
+        ...         print(embedding.weight.grad.values().tolist())
+        ...         optimizer.step()
+        ...         optimizer.zero_grad()
+        [[1.5, 1.5], [0.5, 0.5]]
+        >>> micro_batches.flush(), embedding.weight.grad.indices()  # what is left, divided by its own count
+        (True, tensor([[2, 3]]))
+
+    Note:
+        With `scaler=`, the loop is PyTorch's usual one, also after `flush`::
+
+            scaler.scale(loss).backward()
+            if micro_batches.step():
+                scaler.step(optimizer)
+                scaler.update()
+                optimizer.zero_grad()
+    """
+
+    def __init__(
+        self,
+        params: Iterable[Any],
+        steps: int,
+        *,
+        reduction_type: Literal["MEAN", "SUM", "MEAN_BY_COUNT", "MEAN_BY_WEIGHT"] = "MEAN_BY_COUNT",
+        on_nonfinite: Literal["keep", "skip", "raise"] = "skip",
+        max_norm: float | None = None,
+        scaler: Any = None,
+    ) -> None:
+        self._parameters = check_parameters(params)
+        self._forms = [form_of(parameter) for parameter in self._parameters]
+        self._steps = check_count("steps", steps)
+        self._max_norm = check_max_norm(max_norm)
+        self._scale = LossScale(scaler)
+        if self._scale.enabled and on_nonfinite == "skip":
+            on_nonfinite = "keep"
+        # A gradient's layout is unknown until it arrives, and may change. Unused members cost nothing.
+        members: dict[str, SparseSpec | DenseSpec] = {}
+        for i, (size, dtype) in enumerate(self._forms):
+            members[_dense(i)] = DenseSpec(dtype, None, reduction_type)
+            if size:
+                members[_sparse(i)] = sparse_spec(self._parameters[i], dtype, reduction_type)
+        self._group = AccumulatorGroup(members, name="micro_batches", target="local", on_nonfinite=on_nonfinite)
+        target = target_of(self._group)
+        assert isinstance(target, LocalTarget)
+        self._target = target
+        self._target.low_memory(GROWTH)
+        self._is_mean = reduction_type == "MEAN"
+        self._touched: dict[int, tuple[int, Any]] = {}
+        """For "MEAN", by parameter: the number of its held dense gradients, and how many of them touch each row."""
+        self._num_skipped = self._skipped_in_a_row = 0
+        self._taken: GroupGradient | None = None
+        """The round that has been taken but not yet put into `.grad`."""
+        self._scaled: list[Any] | None = None
+        """Its gradients by parameter, once rescaled and clipped in place, which a retry must not repeat."""
+        self._members: set[str] = set()
+        """The members that have a gradient in any held micro-batch."""
+        self._handed_out = HandedOut()
+        self._total_norm: float | None = None
+
+    @property
+    def steps(self) -> int:
+        """The number of micro-batches that are merged into one gradient."""
+        return self._steps
+
+    def num_accumulated(self) -> int:
+        """Return the number of micro-batches held now."""
+        return self._group.num_accumulated()
+
+    @property
+    def num_skipped(self) -> int:
+        """The number of micro-batches dropped so far for a NaN or an infinity."""
+        return self._num_skipped
+
+    @property
+    def total_norm(self) -> float | None:
+        """The 2-norm of the last merged gradients before scaling; None without `max_norm`."""
+        return self._total_norm
+
+    def step(self, *, weight: SupportsFloat = 1.0) -> bool:
+        """Move the gradients of a micro-batch in; after the last one, put the merged gradients into `.grad`.
+
+        Args:
+            weight: weight of the micro-batch for ``"MEAN_BY_WEIGHT"``, such as its number of tokens: a number or a 0-d
+                tensor. With 0 it counts towards `steps` and adds nothing, even if its gradients are NaN.
+
+        Returns:
+            Whether merged gradients are in `.grad`. If not, each `.grad` is None. A parameter that got no gradient from
+            any micro-batch has None in either case; one whose gradients had no rows gets one without rows.
+
+        Raises:
+            InvalidArgumentError: no parameter has a gradient; a `.grad` still holds the previous merged one (zero them
+                after the optimizer's step); a parameter's shape or dtype has changed; the `scaler` has unscaled
+                already; or, with ``on_nonfinite="raise"``, a gradient is not finite. Nothing has changed.
+            InvalidDTypeError: a gradient does not have the dtype of its parameter (its `grad_dtype`). Nothing has
+                changed.
+            ResourceExhaustedError: there is no memory. If the merge failed, the micro-batch has been moved in, and
+                `flush()` tries again; otherwise nothing has changed.
+        """
+        check_forms(self._parameters, self._forms)
+        if not self._members:
+            self._scale.begin()
+        gradients = self._collect()
+        touched = self._count_touched(gradients) if self._is_mean else {}
+        receipt = self._group.apply(gradients, local_step=None, weight=weight)
+        for parameter in self._parameters:
+            parameter.grad = None
+        self._handed_out.clear()
+        if receipt:
+            self._touched, self._skipped_in_a_row = touched, 0
+            self._members.update(gradients)
+            if receipt.num_accumulated == (self._steps + 1) // 2:
+                self._target.make_room()  # compact, so that the second half reuses the memory of the first
+        else:
+            self._count_skipped()
+        return self._is_due() and self.flush()
+
+    def flush(self) -> bool:
+        """Put the merged gradients of the micro-batches held now into `.grad`, divided by their own number.
+
+        Returns:
+            Whether there were any. If not, each `.grad` is unchanged.
+
+        Raises:
+            InvalidArgumentError: a `.grad` holds a gradient that has not been moved in: call `step()` first; or the
+                shape or dtype of a parameter has changed. Nothing has changed.
+            ResourceExhaustedError: there is no memory. Nothing is lost; call it again.
+        """
+        if self._taken is None and not self._group.num_undelivered and not self._group.num_accumulated():
+            return False
+        check_forms(self._parameters, self._forms)
+        grads = [(i, parameter.grad) for i, parameter in enumerate(self._parameters)]
+        if any(grad is not None and not self._handed_out.is_zeroed(i, grad) for i, grad in grads):
+            raise InvalidArgumentError(
+                "grad: expected none, got one that would be lost; call step(), or zero it, first"
+            )
+        if self._taken is None:
+            self._taken = self._group.take(1, timeout=0)
+        if self._scaled is None:
+            merged = [self._merged(i, self._taken) for i in range(len(self._parameters))]
+            self._rescale_and_clip([grad for grad in merged if grad is not None])
+            self._scaled = merged
+        on_devices = [
+            None if grad is None else like_parameter(grad, parameter)
+            for parameter, grad in zip(self._parameters, self._scaled, strict=True)
+        ]
+        self._handed_out.clear()
+        for i, (parameter, grad) in enumerate(zip(self._parameters, on_devices, strict=True)):
+            parameter.grad = grad
+            if grad is not None:
+                self._handed_out.add(i, parameter, grad)
+        self._taken = self._scaled = None
+        if not self._group.num_accumulated():
+            self._members.clear()
+            self._touched = {}
+        return True
+
+    def _rescale_and_clip(self, gradients: list[Any]) -> None:
+        """Bring merged gradients to the scaler's current scale, and their unscaled norm down to `max_norm`."""
+        scale = self._scale.current()
+        if scale != self._scale.held:
+            for grad in gradients:
+                (grad._values() if grad.is_sparse else grad).mul_(scale / self._scale.held)
+        if self._max_norm is None:
+            return
+        self._total_norm = scale_down(gradients, self._max_norm * scale) / scale
+        if self._scale.enabled and not math.isfinite(self._total_norm):
+            # The scaler skips only the optimizers that have an overflow; the others must not step unclipped.
+            scale_down(list(filter(is_finite, gradients)), self._max_norm * scale)
+
+    def _is_due(self) -> bool:
+        """Tell whether enough micro-batches are held, or an interrupted merge has left a round."""
+        return (
+            self._taken is not None or self._group.num_accumulated() >= self._steps or self._group.num_undelivered > 0
+        )
+
+    def _collect(self) -> dict[str, Any]:
+        """Return the gradients by member, at the scale of those that are held."""
+        gradients = {}
+        factor = self._scale.held / self._scale.current()  # another optimizer's step may have updated the scaler
+        for i, parameter in enumerate(self._parameters):
+            grad = parameter.grad
+            if grad is None or (self._is_mean and self._handed_out.is_untouched(i, grad)):
+                continue
+            if self._handed_out.still_in(i, grad):
+                raise InvalidArgumentError(
+                    f"params[{i}].grad: expected the gradient of a micro-batch, got the merged one again; "
+                    "call optimizer.zero_grad() after optimizer.step()"
+                )
+            if grad.dtype is not self._forms[i][1]:
+                raise InvalidDTypeError(
+                    f"params[{i}].grad: expected a gradient of {self._forms[i][1]}, got {grad.dtype}"
+                )
+            grad = grad.detach() if factor == 1 else grad.detach() * factor
+            if grad.layout is torch.strided or not grad.ndim:
+                gradients[_dense(i)] = as_dense(_dense(i), grad)
+            else:
+                gradients[_sparse(i)] = as_rows(_dense(i), grad)
+        if not gradients:
+            raise InvalidArgumentError("grad: expected a gradient in one parameter or more, got none; call backward()")
+        return gradients
+
+    def _count_touched(self, gradients: dict[str, Any]) -> dict[int, tuple[int, Any]]:
+        """Return `_touched` with a micro-batch added. It is needed if a parameter gets sparse gradients, too."""
+        touched = dict(self._touched)
+        for i, (size, _) in enumerate(self._forms):
+            if size and _dense(i) in gradients:
+                number, rows = touched.get(i, (0, 0))
+                touched[i] = number + 1, rows + touched_rows(_dense(i), gradients[_dense(i)])
+        return touched
+
+    def _merged(self, i: int, taken: GroupGradient) -> Any:
+        """Return the merged gradient of a parameter, or None."""
+        size, dtype = self._forms[i]
+        dense = taken[_dense(i)]
+        sparse = taken[_sparse(i)] if size else None
+        if sparse is not None and not len(sparse.indices) and _sparse(i) not in self._members:
+            sparse = None
+        if _dense(i) in taken.untouched:
+            if sparse is not None:
+                return as_sparse_grad(self._parameters[i], sparse.indices, sparse.values)
+            # It may have had only gradients of weight 0.
+            return torch.zeros(size, dtype=dtype, device="cpu") if _dense(i) in self._members else None
+        if sparse is None:
+            return as_tensor(dense)
+        if i in self._touched:
+            return _mean_by_row(as_tensor(dense), *self._touched[i], sparse)
+        return as_tensor(dense).index_add(0, torch.from_numpy(sparse.indices), as_tensor(sparse.values))
+
+    def _count_skipped(self) -> None:
+        self._num_skipped += 1
+        self._skipped_in_a_row += 1
+        if self._skipped_in_a_row == WARN_AFTER_SKIPPED:
+            _logger.warning(
+                "%d micro-batches in a row had a NaN or an infinity in a gradient and were skipped; with a GradScaler, "
+                "pass it as scaler=, so that it learns of overflows and lowers its scale",
+                self._skipped_in_a_row,
+            )
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        raise TypeError(
+            "a MicroBatchAccumulator lives in its process and cannot be pickled or copied; save between steps, when it "
+            "holds nothing, and make a new one from the loaded parameters"
+        )
+
+    def __repr__(self) -> str:
+        return (
+            f"<MicroBatchAccumulator of {len(self._parameters)} parameters: {self.num_accumulated()} of {self._steps} "
+            f"micro-batches, {self._num_skipped} skipped>"
+        )
+
+
+def _mean_by_row(dense: Any, num_dense: int, touched: Any, sparse: SparseGradient) -> Any:
+    """Combine the means of a parameter's dense and sparse gradients, dividing each row by all that touched it."""
+    wide = torch.promote_types(dense.dtype, torch.float64)
+    column = (-1, *[1] * (dense.ndim - 1))
+    ids, counts = torch.from_numpy(sparse.indices), torch.from_numpy(sparse.counts)
+    sums = (dense.to(wide) * num_dense).index_add_(0, ids, as_tensor(sparse.values).to(wide) * counts.view(column))
+    totals = torch.from_numpy(touched).index_add(0, ids, counts).clamp_(min=1)
+    return sums.div_(totals.view(column)).to(dense.dtype)
+
+
+def _dense(i: int) -> str:
+    return f"params[{i}].grad"
+
+
+def _sparse(i: int) -> str:
+    return f"params[{i}].grad, sparse"

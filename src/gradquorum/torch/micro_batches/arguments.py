@@ -1,0 +1,32 @@
+"""Validation of the arguments of `MicroBatchAccumulator`."""
+
+from __future__ import annotations
+
+import math
+import numbers
+from typing import Any
+
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.torch.tensors import Form, form_of
+
+
+def check_forms(parameters: list[Any], forms: list[Form]) -> None:
+    """Check that no parameter has changed its shape or dtype."""
+    for i, (parameter, form) in enumerate(zip(parameters, forms, strict=True)):
+        got = form_of(parameter)
+        if got != form:
+            raise InvalidArgumentError(
+                f"params[{i}]: expected the shape {list(form[0])} and the dtype {form[1]} that it had, got "
+                f"{list(got[0])} and {got[1]}; flush() before that, and make a new MicroBatchAccumulator after it"
+            )
+
+
+def check_max_norm(max_norm: Any) -> float | None:
+    """Return the bound of a norm as a float, None for no bound."""
+    if max_norm is None:
+        return None
+    if isinstance(max_norm, numbers.Real) and not isinstance(max_norm, bool):
+        number = float(max_norm)
+        if 0 < number < math.inf:
+            return number
+    raise InvalidArgumentError(f"max_norm: expected a finite number above 0, or None; got {max_norm!r}")

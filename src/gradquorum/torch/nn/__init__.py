@@ -1,0 +1,1 @@
+"""Our modules, and the functions that change the modules of an ordinary model."""

@@ -1,0 +1,160 @@
+"""`Embedding` and `EmbeddingBag` for tables that are in `Parameters`."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+import torch
+
+from gradquorum.api.parameters import Parameters
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.inputs.arrays import as_integer
+from gradquorum.tables.settings import check_ids
+from gradquorum.torch.weights.base import not_compiled
+from gradquorum.torch.weights.lookups import embed, embed_bags
+from gradquorum.torch.weights.table import AbstractTableWeight, TableWeight
+
+_logger = logging.getLogger("gradquorum")
+
+
+class AbstractEmbedding(torch.nn.Module):
+    """Base of the modules whose weight looks rows up. A table in `Parameters` is no part of their `state_dict`."""
+
+    _replaces: tuple[str, frozenset[str]] = "", frozenset()
+    """In a replica: the path of the model's embedding, and the methods that its class adds to PyTorch's."""
+
+    def __init__(self, weight: AbstractTableWeight, padding_idx: int | None) -> None:
+        super().__init__()
+        self.weight, (num_rows, self.embedding_dim) = weight, weight.table.shape
+        self.num_embeddings = None if weight.table.is_keyed else num_rows
+        """The number of rows; None for a keyed table."""
+        if padding_idx is not None and weight.table.is_keyed:
+            padding_idx = as_integer("padding_idx", check_ids("padding_idx", weight.table, [padding_idx])[0])
+        elif padding_idx is not None:
+            padding_idx = as_integer("padding_idx", padding_idx)
+            if not -num_rows <= padding_idx < num_rows:
+                raise InvalidArgumentError(
+                    f"padding_idx: expected one of the {num_rows} rows of {weight.member!r}, got {padding_idx}"
+                )
+            padding_idx %= num_rows
+        self.padding_idx = padding_idx
+
+    def __getattr__(self, name: str) -> Any:
+        path, methods = self._replaces
+        if name in methods:
+            raise InvalidArgumentError(
+                f"{path or 'model'}: expected a plain embedding, got one whose own {name!r} is used; look all of it "
+                f"up with make_replica(whole=[{path!r}])"
+            )
+        return super().__getattr__(name)
+
+    def extra_repr(self) -> str:
+        """Describe the table and the options."""
+        padding = "" if self.padding_idx is None else f", padding_idx={self.padding_idx}"
+        return f"{self.weight.member!r}, {self.num_embeddings}, {self.embedding_dim}{padding}"
+
+    def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
+        self.weight.check_may_be_left_out("state_dict")
+
+    def _load_from_state_dict(
+        self, state: Any, prefix: str, metadata: Any, strict: bool, missing: Any, unexpected: list[str], errors: Any
+    ) -> None:
+        self.weight.check_may_be_left_out("load_state_dict")
+        _logger.warning(
+            "load_state_dict: the table %r is in Parameters and was not restored; use Parameters.save and load",
+            self.weight.member,
+        )
+        unexpected.extend(key for key in state if key.startswith(prefix))
+
+
+class Embedding(AbstractEmbedding):
+    """A `torch.nn.Embedding` that holds no table: each call looks its distinct ids up in `Parameters`.
+
+    Its `weight` has the table's shape and gets a sparse `.grad`, which `apply_grad` offers and `zero_grad` clears. It
+    has no numbers, and computing with it is an error. The module pickles wherever `params` does.
+
+    Args:
+        params: the parameters, or a worker's handle of them.
+        name: their member, a table `[rows, dim]`.
+        padding_idx: a row that gets no gradient.
+
+    Raises:
+        InvalidArgumentError: an argument is invalid.
+
+    Example:
+        >>> import torch, gradquorum as gq, gradquorum.torch as gqt
+        >>> group = gq.AccumulatorGroup({"user": gq.SparseSpec("float32", (1000, 2), "MEAN_BY_COUNT")})
+        >>> params = gq.Parameters(group, gq.optim.SGD(0.5))
+        >>> user = gqt.Embedding(params, "user")
+        >>> user(torch.tensor([7, 3, 7])).sum().backward()
+        >>> _ = gqt.apply_grad(group, user, local_step=0), params.update(1)
+        >>> user(torch.tensor([7, 8])).tolist()
+        [[-1.0, -1.0], [0.0, 0.0]]
+    """
+
+    def __init__(self, params: Parameters, name: str, *, padding_idx: int | None = None) -> None:
+        super().__init__(TableWeight(params, name), padding_idx)
+
+    @not_compiled
+    def forward(self, input: Any) -> Any:
+        """Return the rows of ids of any shape, `[*input.shape, dim]`.
+
+        Raises:
+            InvalidArgumentError: an id is outside the table. Other errors are those of `Parameters.lookup`.
+        """
+        return embed(self.weight, input, self.padding_idx, self.training)
+
+
+class EmbeddingBag(AbstractEmbedding):
+    """A `torch.nn.EmbeddingBag` that holds no table. See `Embedding`.
+
+    Args:
+        params: the parameters, or a worker's handle of them.
+        name: their member, a table `[rows, dim]`.
+        mode: ``"sum"``, ``"mean"`` or ``"max"``.
+        include_last_offset: whether `offsets` ends with the number of ids.
+        padding_idx: a row that is left out of all bags.
+
+    Raises:
+        InvalidArgumentError: an argument is invalid.
+    """
+
+    def __init__(
+        self,
+        params: Parameters,
+        name: str,
+        *,
+        mode: str = "mean",
+        include_last_offset: bool = False,
+        padding_idx: int | None = None,
+    ) -> None:
+        super().__init__(TableWeight(params, name), padding_idx)
+        self.mode, self.include_last_offset = check_mode(mode), include_last_offset
+
+    @not_compiled
+    def forward(self, input: Any, offsets: Any = None, per_sample_weights: Any = None) -> Any:
+        """Return one row for each bag, `[bags, dim]`.
+
+        Args:
+            input: ids `[bags, size]`, or `[n]` with `offsets`.
+            offsets: where each bag begins.
+            per_sample_weights: a factor for each id; only with ``mode="sum"``.
+
+        Raises:
+            InvalidArgumentError: an id is outside the table, or the arguments do not fit each other. Other errors are
+                those of `Parameters.lookup`.
+        """
+        options = self.mode, self.include_last_offset, self.padding_idx, self.training
+        return embed_bags(self.weight, input, offsets, per_sample_weights, *options)
+
+    def extra_repr(self) -> str:
+        """Describe the table and the options."""
+        return f"{super().extra_repr()}, mode={self.mode!r}"
+
+
+def check_mode(mode: str) -> str:
+    """Return how a bag pools its rows."""
+    if mode not in ("sum", "mean", "max"):
+        raise InvalidArgumentError(f"mode: expected 'sum', 'mean' or 'max', got {mode!r}")
+    return mode

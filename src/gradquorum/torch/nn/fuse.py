@@ -1,0 +1,145 @@
+"""`fuse`: our backward pass for the `EmbeddingBag`s of an ordinary model.
+
+It is a pair of hooks, which are plain functions. So a module keeps its class, its forward pass and that pass's errors,
+and its copies and pickles are fused, too. Users' pickles name the hooks, so those must keep their names.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Any, TypeVar
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch.autograd import forward_ad
+
+from gradquorum.core.engine import engine_name, get_engine
+from gradquorum.torch import _compat
+from gradquorum.torch.bags import Bags, sum_bags
+from gradquorum.torch.modules import check_model
+from gradquorum.torch.tensors import COVERED_DTYPES, as_sparse
+
+M = TypeVar("M", bound=torch.nn.Module)
+
+HOOK_KEY = -0x6771
+"""The key of our hooks in the module's hook dicts. It is negative, so PyTorch's counter never reaches it."""
+
+_logger = logging.getLogger("gradquorum")
+
+
+def fuse(model: M) -> M:
+    """Give each `torch.nn.EmbeddingBag` with ``sparse=True`` a faster backward pass, in place, and return the model.
+
+    PyTorch's gradient has a row for each occurrence of an id. This one has ascending, distinct ids, so the optimizer or
+    an apply need not merge it. Classes, parameters, `state_dict` and outputs stay as they are; gradients differ by
+    rounding. Copies of the model, and the workers of a pool, are fused too.
+
+    These are left to PyTorch: other devices than the CPU, other dtypes than float32 and float64, `max_norm`,
+    `scale_grad_by_freq`, `per_sample_weights` that need a gradient, nested tensors, a subclass with a `forward` of its
+    own, and code that is being compiled or traced. For TorchScript, load the `state_dict` into an unfused model.
+
+    Args:
+        model: any module. Fusing it again does no harm.
+
+    Raises:
+        InvalidArgumentError: it is no module.
+
+    Example:
+        >>> import torch, gradquorum.torch as gqt
+        >>> bag = gqt.fuse(torch.nn.EmbeddingBag(10, 1, mode="sum", sparse=True))
+        >>> bag(torch.tensor([[7, 3, 7]])).backward()
+        >>> bag.weight.grad._indices(), bag.weight.grad._values().ravel()
+        (tensor([[3, 7]]), tensor([1., 2.]))
+    """
+    check_model(model)
+    bags = [module for module in model.modules() if isinstance(module, torch.nn.EmbeddingBag)]
+    if bags and not any(bag.sparse for bag in bags):
+        _logger.warning("fuse changes nothing, as no EmbeddingBag of the model has sparse=True")
+    for bag in bags:
+        fuse_bag(bag)
+    return model
+
+
+def fuse_bag(module: torch.nn.Module) -> None:
+    """Fuse one module, if it is a bag with sparse gradients."""
+    if isinstance(module, torch.nn.EmbeddingBag) and module.sparse:
+        _compat.set_forward_hooks(module, HOOK_KEY, _check_offsets, _replace_backward)
+
+
+def _arguments(input: Any, offsets: Any = None, per_sample_weights: Any = None) -> tuple[Any, Any, Any]:
+    return input, offsets, per_sample_weights
+
+
+def _is_plain_call(module: Any, args: Any, kwargs: Any) -> bool:
+    """Tell whether PyTorch's own forward pass is run, on numbers in this machine's memory."""
+    if torch.compiler.is_compiling() or torch.jit.is_tracing() or _compat.are_transforms_active():
+        return False
+    return getattr(module.forward, "__func__", None) is torch.nn.EmbeddingBag.forward and all(
+        one is None or (type(one) is torch.Tensor and one.is_cpu and not one.is_nested)
+        for one in (*args, *kwargs.values())
+    )
+
+
+def _check_offsets(module: Any, args: Any, kwargs: Any) -> None:
+    """Raise for offsets that descend. PyTorch does so only for float32, and otherwise reads beyond its tensors."""
+    offsets = args[1] if len(args) > 1 else kwargs.get("offsets")
+    if offsets is not None and _is_plain_call(module, args, kwargs) and offsets.ndim == 1:
+        starts = offsets.numpy(force=True)
+        if len(falls := np.flatnonzero(starts[1:] < starts[:-1])):
+            at = falls[0]
+            raise RuntimeError(f"offsets: expected them to ascend, got {starts[at + 1]} after {starts[at]} at {at + 1}")
+
+
+def _replace_backward(module: Any, args: Any, kwargs: Any, output: Any) -> Any:
+    """Return the same numbers with our backward pass; None for a call that the kernels do not cover."""
+    if engine_name != "native" or not _is_plain_call(module, args, kwargs) or not _is_covered(module, output):
+        return None
+    ids, offsets, weights = _arguments(*args, **kwargs)
+    if offsets is None:
+        bounds = np.arange(len(ids) + 1) * ids.shape[1]
+    else:
+        bounds = np.append(_as_ids(offsets), np.array([] if module.include_last_offset else [len(ids)], np.int64))
+    if bounds[0] != 0 or bounds[-1] != ids.numel() or (weights is not None and weights.requires_grad):
+        return None
+    bags = Bags(_as_ids(ids), bounds, None if weights is None else weights.numpy(force=True).flatten())
+    padding = None if module.padding_idx is None else module.padding_idx % len(module.weight)
+    return _Merged.apply(module.weight, [output.detach()], bags.without(padding), module.mode)
+
+
+def _is_covered(module: Any, output: Any) -> bool:
+    weight = _compat.own_parameters(module).get("weight")
+    return bool(
+        type(weight) is torch.nn.Parameter
+        and weight.requires_grad
+        and weight.dtype in COVERED_DTYPES
+        and module.sparse
+        and module.max_norm is None
+        and not module.scale_grad_by_freq
+        and type(output.grad_fn).__name__.startswith("EmbeddingBagBackward")  # else a global hook has replaced it
+        and forward_ad.unpack_dual(output).tangent is None
+    )
+
+
+def _as_ids(tensor: Any) -> NDArray[np.int64]:
+    """Return a flat copy: a loader may use its buffer again before the backward pass."""
+    array: NDArray[Any] = tensor.numpy()
+    return array.astype(np.int64, order="C").ravel()
+
+
+class _Merged(torch.autograd.Function):
+    """Makes pooled rows depend on their weight. They come in a list, or autograd would take the result for a view."""
+
+    @staticmethod
+    def forward(ctx: Any, weight: Any, pooled: list[Any], bags: Bags, mode: str) -> Any:
+        ctx.given = weight.shape, bags, mode
+        return pooled[0]
+
+    @staticmethod
+    def backward(ctx: Any, grad: Any) -> tuple[Any, ...]:
+        shape, bags, mode = ctx.given
+        if mode == "mean":
+            grad = grad / bags.divisors(grad)
+        groups = get_engine().group_ids(bags.ids)
+        rows = sum_bags(grad, bags.transposed(groups), bags._replace(ids=groups.places))
+        return as_sparse(groups.distinct, rows, shape), None, None, None

@@ -1,0 +1,210 @@
+"""`KeyedEmbedding` and `KeyedEmbeddingBag`: embeddings without a number of rows."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any, ParamSpec
+
+import torch
+
+from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
+from gradquorum.core.inputs.arguments import check_count
+from gradquorum.core.inputs.arrays import as_integer
+from gradquorum.tables.initializers import Initializer, Uniform
+from gradquorum.tables.keyed import KeyedRows
+from gradquorum.tables.settings import Keying, TableSpec
+from gradquorum.torch import _compat
+from gradquorum.torch.nn.embeddings import AbstractEmbedding, check_mode
+from gradquorum.torch.tensors import DTYPES
+from gradquorum.torch.weights.base import not_compiled
+from gradquorum.torch.weights.keyed import KeyedWeight
+from gradquorum.torch.weights.lookups import embed, embed_bags
+from gradquorum.torch.weights.module_table import STATE_KEYS, ModuleTable
+
+P = ParamSpec("P")
+
+_DEFAULT_INIT = Uniform(-0.05, 0.05)
+
+
+def _refusing_size(constructor: Callable[P, None]) -> Callable[P, None]:
+    """Say what to do about the arguments that are left over from PyTorch's embeddings."""
+
+    @functools.wraps(constructor)
+    def checked(*args: P.args, **kwargs: P.kwargs) -> None:
+        if len(args) > 2 or kwargs.keys() & {"num_embeddings", "sparse"}:
+            got = [*map(repr, args[1:]), *(f"{name}={value!r}" for name, value in kwargs.items())]
+            raise TypeError(
+                f"a keyed embedding: expected the size of a row, and options by name, got ({', '.join(got)}); leave "
+                "out the number of rows and sparse="
+            )
+        constructor(*args, **kwargs)
+
+    return checked
+
+
+class AbstractKeyedEmbedding(AbstractEmbedding):
+    """Base of the modules with a keyed table. It is their own, unless they are in a replica or in a pool on Ray."""
+
+    def __len__(self) -> int:
+        """Return the number of ids that have a row now."""
+        return self.weight.num_rows()
+
+    def __bool__(self) -> bool:
+        """Return True, as for any module, also while the table is empty."""
+        return True
+
+    def export_rows(self, since: int | None = None) -> KeyedRows:
+        """Return the ids that have a row, with copies of their rows, as NumPy arrays.
+
+        Args:
+            since: the `clock` of the last export, for only the rows whose last update is at least that; None for all.
+                After a `load_state_dict`, export all.
+        """
+        return self.weight.export_rows(None if since is None else as_integer("since", since))
+
+    def assign(self, ids: Any, rows: Any) -> None:
+        """Set rows, as for a warm start. The ids are admitted at once, and their age begins anew.
+
+        Args:
+            ids: integers of any shape. Of repeated ids the last counts.
+            rows: `[*ids.shape, dim]`, in the table's dtype.
+
+        Raises:
+            InvalidArgumentError: the arguments do not fit the table. Nothing has changed.
+        """
+        self.weight.assign(ids, rows)
+
+    def extra_repr(self) -> str:
+        """Describe the table and the options."""
+        options: dict[str, Any] = {"padding_idx": self.padding_idx, "mode": vars(self).get("mode")}
+        if isinstance(self.weight, KeyedWeight) and (keying := self.weight.own.table.layout.keying):
+            options |= {"admit_after": keying.admit_after, "evict_after": keying.evict_after}
+        given = [f"{name}={value!r}" for name, value in options.items() if value is not None]
+        return ", ".join([str(self.embedding_dim), *given])
+
+    def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
+        if not isinstance(self.weight, KeyedWeight):
+            super()._save_to_state_dict(destination, prefix, keep_vars)
+            return
+        destination.update({prefix + key: tensor for key, tensor in self.weight.own.state_dict().items()})
+
+    def _load_from_state_dict(
+        self, state: Any, prefix: str, metadata: Any, strict: bool, missing: Any, unexpected: list[str], errors: Any
+    ) -> None:
+        if not isinstance(self.weight, KeyedWeight):
+            super()._load_from_state_dict(state, prefix, metadata, strict, missing, unexpected, errors)
+            return
+        for hook in _compat.load_hooks(self).values():
+            hook(state, prefix, metadata, strict, missing, unexpected, errors)
+        own = {key.removeprefix(prefix): value for key, value in state.items() if key.startswith(prefix)}
+        unexpected.extend(prefix + key for key in own if key not in STATE_KEYS)
+        missing.extend(lacking := [prefix + key for key in STATE_KEYS if key not in own])
+        if not lacking:
+            try:
+                self.weight.own.load_state_dict(own)
+            except InvalidArgumentError as error:
+                errors.append(f"{prefix}{error}")
+        elif len(lacking) < len(STATE_KEYS):  # also with strict=False: its rows must not be dropped in silence
+            errors.append(
+                f"{prefix}weight: expected the whole state of a keyed table, got one without {lacking[0]!r}; carry the "
+                "rows of another kind of table over with assign"
+            )
+
+
+class KeyedEmbedding(AbstractKeyedEmbedding):
+    """A `torch.nn.Embedding` without a number of rows: any 64 bits are an id, and each id has a row of its own.
+
+    Step it with an optimizer of `gradquorum.torch.optim`. Only those steps add ids; a call changes nothing. An id
+    without a row reads as the row that it would begin with, and in `eval()` as zeros.
+
+    Its `weight` has no numbers. It is there for optimizers, `zero_grad`, freezing and tying, and its `.grad` has `ids`
+    and `rows`. The `state_dict` is a copy, in plain tensors by ascending id.
+
+    Args:
+        embedding_dim: the size of a row.
+        init: of new rows: `gradquorum.init.Uniform`, `gradquorum.init.Normal`, or None for zeros.
+        seed: a new row depends only on it and the id. By default it is drawn from PyTorch's generator.
+        padding_idx: an id that reads as zeros, and gets no gradient.
+        admit_after: an id gets its row once so many steps have held it. Its earlier gradients are dropped.
+        evict_after: an id that so many steps in a row have not held is forgotten. None for never.
+        dtype: float32 or float64; by default PyTorch's.
+
+    Raises:
+        InvalidArgumentError: an argument is invalid.
+
+    Example:
+        >>> import torch, gradquorum as gq
+        >>> users = gq.torch.KeyedEmbedding(2, init=None)
+        >>> optimizer = gq.torch.optim.SGD(users.parameters(), lr=0.5)
+        >>> users(torch.tensor([2**62, -7, -7])).sum().backward()
+        >>> optimizer.step()
+        >>> len(users), users(torch.tensor([-7, 8])).tolist()
+        (2, [[-1.0, -1.0], [0.0, 0.0]])
+    """
+
+    @_refusing_size
+    def __init__(
+        self,
+        embedding_dim: int,
+        *,
+        init: Initializer | None = _DEFAULT_INIT,
+        seed: int | None = None,
+        padding_idx: int | None = None,
+        admit_after: int = 1,
+        evict_after: int | None = None,
+        dtype: torch.dtype | None = None,
+    ) -> None:
+        super().__init__(_new_weight(embedding_dim, init, seed, admit_after, evict_after, dtype), padding_idx)
+
+    @not_compiled
+    def forward(self, input: Any) -> Any:
+        """Return the rows of integer ids of any shape, `[*input.shape, dim]`. uint64 means the same bits as int64."""
+        return embed(self.weight, input, self.padding_idx, self.training)
+
+
+class KeyedEmbeddingBag(AbstractKeyedEmbedding):
+    """A `torch.nn.EmbeddingBag` without a number of rows. See `KeyedEmbedding`, also for the other arguments.
+
+    Args:
+        embedding_dim: the size of a row.
+        mode: ``"sum"``, ``"mean"`` or ``"max"``.
+        include_last_offset: whether `offsets` ends with the number of ids.
+        padding_idx: an id that is left out of all bags.
+
+    Raises:
+        InvalidArgumentError: an argument is invalid.
+    """
+
+    @_refusing_size
+    def __init__(
+        self,
+        embedding_dim: int,
+        *,
+        mode: str = "mean",
+        include_last_offset: bool = False,
+        init: Initializer | None = _DEFAULT_INIT,
+        seed: int | None = None,
+        padding_idx: int | None = None,
+        admit_after: int = 1,
+        evict_after: int | None = None,
+        dtype: torch.dtype | None = None,
+    ) -> None:
+        super().__init__(_new_weight(embedding_dim, init, seed, admit_after, evict_after, dtype), padding_idx)
+        self.mode, self.include_last_offset = check_mode(mode), include_last_offset
+
+    @not_compiled
+    def forward(self, input: Any, offsets: Any = None, per_sample_weights: Any = None) -> Any:
+        """Return one row for each bag, `[bags, dim]`. The arguments are those of `EmbeddingBag.forward`."""
+        options = self.mode, self.include_last_offset, self.padding_idx, self.training
+        return embed_bags(self.weight, input, offsets, per_sample_weights, *options)
+
+
+def _new_weight(dim: Any, init: Any, seed: Any, admit_after: Any, evict_after: Any, dtype: Any) -> KeyedWeight:
+    dtype = torch.get_default_dtype() if dtype is None else dtype
+    numpys: Any = next((one for one, torchs in DTYPES.items() if torchs is dtype), None)
+    if numpys is None:
+        raise InvalidDTypeError(f"dtype: expected torch.float32 or torch.float64 for a keyed table, got {dtype!r}")
+    seed = int(torch.randint(2**63 - 1, (), device="cpu")) if seed is None else as_integer("seed", seed)
+    spec = TableSpec((-1, check_count("embedding_dim", dim)), numpys)
+    return KeyedWeight(ModuleTable.of(spec, Keying.of(init, seed, "", admit_after, evict_after)))

@@ -1,0 +1,204 @@
+"""The chief's side of a loop: it sends the model and what changes on it, and puts the gradients into `.grad`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Hashable, Mapping
+from typing import Any, NamedTuple
+
+import torch
+
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.pool import program
+from gradquorum.pool.loop import AbstractWork
+from gradquorum.pool.pickling import Packer, reduce_generator, unpack
+from gradquorum.pool.worker import Parcel
+from gradquorum.torch import _compat
+from gradquorum.torch.pool.advice import Advisor
+from gradquorum.torch.pool.captures import ForeignTensorError, foreign_tensor, name_in
+from gradquorum.torch.pool.pickling import as_input, as_state, has_graph, set_attributes
+from gradquorum.torch.pool.placement import AbstractPlacement
+from gradquorum.torch.pool.state import Change, Key, ModelState
+from gradquorum.torch.pool.worker import SETTINGS, Job, Model, Settings
+from gradquorum.torch.tensors import like_parameter
+
+
+class BackwardStep(NamedTuple):
+    """The record of one step of `gradquorum.torch.WorkerPool.backward`.
+
+    Attributes:
+        number: the pool's `step` when it began.
+        loss: the mean of the batches' losses, weighted if they have weights; NaN if all weights are 0.
+        outputs: for each batch, in order, what `loss_of` returned beside the loss; None if nothing.
+        num_batches: how many there were. Only the last step may have fewer than `batches_per_step`.
+    """
+
+    number: int
+    loss: float
+    outputs: list[Any]
+    num_batches: int
+
+
+def parts_of(root: Any) -> Model:
+    """Return a model with its parts, after checking that all its parameters have been made."""
+    model = Model.of(root)
+    for name, parameter in model.parameters.items():
+        if torch.nn.parameter.is_lazy(parameter):
+            raise InvalidArgumentError(
+                f"model: {name}: expected a parameter with a shape, got one of a lazy module; run the model once first"
+            )
+    return model
+
+
+class Backward(AbstractWork[BackwardStep]):
+    """One call of `backward`. If the loop's body changes the model's structure, the workers get a new job."""
+
+    def __init__(
+        self,
+        root: Any,
+        loss_of: Callable[..., Any],
+        placement: AbstractPlacement,
+        threads: int | None,
+        advisor: Advisor,
+    ) -> None:
+        """Without `threads`, the job stays in this process."""
+        self._root, self._loss_of, self._placement = root, loss_of, placement
+        self._num_threads, self._is_inline, self._advisor = threads, threads is None, advisor
+        self._structure: Any = None
+        self._follow_structure()
+
+    # What the workers get
+
+    def _follow_structure(self) -> None:
+        model = parts_of(self._root)
+        hooks = [list(hooks) for one in model.modules.values() for hooks in _compat.call_hooks(one) if hooks]
+        parts = [(name, id(one)) for named in (model.modules, model.parameters) for name, one in named.items()]
+        structure = parts, hooks, self._placement.prepare(model.parameters)
+        if structure != self._structure:
+            self.job = self._pack_job(model)
+            self._model, self._structure = model, structure  # it keeps the parts alive, so their ids stay theirs
+            self._known, self._state = model.known(), ModelState(model.modules, list(model.parameters.values()))
+            self._parcels: dict[Hashable, Parcel] = {}
+            self._settings: Settings | None = None
+            self._with_graph = {key for key, value in self._state.values().items() if has_graph(value)}
+
+    def _pack_job(self, model: Model) -> Parcel:
+        own = {id(parameter) for parameter in model.parameters.values()}
+
+        def reducer(rest: Callable[[Any], Any]) -> Callable[[Any], Any]:
+            def reduce(thing: Any) -> Any:
+                for reduced in (self._placement.reduce, reduce_generator):
+                    if (found := reduced(thing)) is not NotImplemented:
+                        return found
+                return _reduce_parameter(thing) if id(thing) in own else rest(thing)
+
+            return reduce
+
+        packer, link = Packer(stays_here=self._is_inline), self._placement.link()
+        if not self._is_inline:
+            packer.add(program.arguments(), "sys.argv")
+        for what, thing, rest in ("model", model, as_state), ("loss_of", self._loss_of, as_input):
+            try:
+                packer.add(thing, what, reducer(rest))
+            except ForeignTensorError as error:
+                name = name_in(self._root if thing is model else thing, error.args[0])
+                raise foreign_tensor(f"{what}: {name}", error.args[0]) from None
+        if not self._is_inline:
+            packer.add(program.variables(), "the variables of modules")
+        return Parcel(packer.add(program.Call(Job, (model, self._loss_of, link, self._num_threads)), "model").finish())
+
+    def pack(self, batch: Any, what: str) -> bytes:
+        try:
+            return Packer(stays_here=self._is_inline).add(batch, what, as_input).finish()
+        except ForeignTensorError as error:
+            raise foreign_tensor(what, error.args[0]) from None
+
+    def unpack(self, batch: bytes) -> Any:
+        return unpack(batch)[0]
+
+    def weigh(self, weights: list[float]) -> list[float]:
+        total = math.fsum(weights)
+        return [weight / total if total else 0.0 for weight in weights]
+
+    def begin(self) -> int:
+        self._follow_structure()
+        settings = Settings.of(self._model.parameters.values())
+        if settings != self._settings:
+            self._settings, self._parcels[SETTINGS] = settings, Parcel(Packer().add(settings, "settings").finish())
+        for key in self._state.changes():
+            self._pack_state(key)
+        return self._placement.begin()
+
+    def _pack_state(self, key: Key) -> None:
+        value, name = self._state.get(key), f"model: {self._state.name_of(key)}"
+        (self._with_graph.add if has_graph(value) else self._with_graph.discard)(key)
+        change, packer = (
+            Change(value, value is self._state.first.get(key)),
+            Packer(self._known, stays_here=self._is_inline),
+        )
+        try:
+            self._parcels[key] = Parcel(packer.add(change, name, as_state).finish())
+        except ForeignTensorError as error:
+            raise foreign_tensor(name, error.args[0]) from None
+
+    def parcels(self, wanted: set[Any]) -> Mapping[Hashable, Parcel]:
+        for key in wanted - self._parcels.keys():
+            self._pack_state(key)
+        return {**self._parcels, **self._placement.parcels()}
+
+    # What comes back
+
+    def finish(self, number: int, results: list[bytes], weights: list[float]) -> BackwardStep:
+        changes, answers = zip(*(unpack(result, self._known) for result in results), strict=True)
+        losses, outputs, gradients, notes = zip(*answers, strict=True)
+        sums = _summed([self._placement.collect(notes), *gradients])
+        for key in self._with_graph:  # the first batch began with None, and unless it says otherwise has left that
+            self._state.set(key, None)
+        for key, (value, is_in_place) in changes[0].items():
+            self._state.set(key, value, self._state.get(key) if is_in_place else None)
+        self._assign(sums)
+        self._advisor.after_backward(number, self._model.parameters, sums)
+        terms = [loss * share for loss, share in zip(losses, weights, strict=True) if share]
+        return BackwardStep(number, sum(terms) if terms else math.nan, list(outputs), len(results))
+
+    def _assign(self, sums: Mapping[str, Any]) -> None:
+        """Replace each `.grad`, and run the parameters' hooks as a backward pass does."""
+        hooked = {}
+        for name, parameter in self._model.parameters.items():
+            gradient = sums.get(name)
+            if gradient is not None:
+                gradient = gradient.coalesce() if gradient.is_sparse else like_parameter(gradient, parameter)
+                if any(_compat.gradient_hooks(parameter)):
+                    hooked[parameter], gradient = gradient, None
+            parameter.grad = gradient
+        if hooked:
+            torch.autograd.backward(list(hooked), list(hooked.values()))
+        for parameter in hooked:
+            if parameter.grad is not None and parameter.grad.is_sparse:
+                parameter.grad = parameter.grad.coalesce()
+
+    def abort(self) -> None:
+        self._placement.abort()
+
+
+def _summed(gradients: list[Mapping[str, Any]]) -> dict[str, Any]:
+    """Add gradients in their order. As in `.grad`, the sum is sparse only if all are."""
+    sums: dict[str, Any] = {}
+    for each in gradients:
+        for name, gradient in each.items():
+            total = sums.get(name)
+            if total is None or gradient is None:
+                sums[name] = gradient if total is None else total
+            else:
+                sums[name] = gradient + total if total.is_sparse else total.add_(gradient)
+    return sums
+
+
+def _reduce_parameter(parameter: Any) -> tuple[Any, ...]:
+    """Send a parameter with its class and attributes, but without its hooks and its `.grad`."""
+    arguments = type(parameter), parameter.detach().as_subclass(torch.Tensor), parameter.requires_grad
+    return _parameter, arguments, vars(parameter) or None, None, None, set_attributes
+
+
+def _parameter(kind: Any, data: Any, requires_grad: bool) -> Any:
+    return _compat.make_subclass(kind, data, requires_grad)

@@ -1,0 +1,91 @@
+"""How tensors and modules are pickled for a pool. Each function is a reducer of a `Packer`."""
+
+from __future__ import annotations
+
+import copyreg
+import weakref
+from pickle import PickleBuffer
+from typing import Any
+
+import torch
+from torch.nn.utils.parametrize import is_parametrized
+
+from gradquorum.torch import _compat
+from gradquorum.torch.pool.captures import ForeignTensorError
+
+
+def by_value(thing: Any) -> Any:
+    """Send only a tensor's own elements, and neither its graph nor its `.grad`."""
+    if not isinstance(thing, torch.Tensor):
+        return NotImplemented
+    if (
+        type(thing) in (torch.Tensor, torch.nn.Parameter)
+        and thing.is_cpu
+        and not (thing.is_quantized or thing.is_nested)
+    ):
+        if thing.is_sparse:
+            return _sparse, (thing._indices(), thing._values(), tuple(thing.shape), thing.is_coalesced())
+        if thing.layout is torch.strided:
+            return _dense, (PickleBuffer(bytes_of(thing)), thing.dtype, tuple(thing.shape))
+    return thing.detach().__reduce_ex__(5) if thing.requires_grad else NotImplemented
+
+
+def bytes_of(tensor: Any) -> Any:
+    """Return a dense tensor's elements as a NumPy vector of bytes, without a copy if it is contiguous."""
+    flat = tensor.detach().resolve_conj().resolve_neg().contiguous()
+    return flat.as_strided((flat.numel(),), (1,)).view(torch.uint8).numpy()
+
+
+def _dense(content: Any, dtype: Any, shape: tuple[int, ...]) -> Any:
+    tensor = torch.empty(shape, dtype=dtype, device="cpu")  # aligned: the bits of a product may depend on that
+    if len(content):
+        bytes_of(tensor).data[:] = content
+    return tensor
+
+
+def _sparse(indices: Any, values: Any, shape: tuple[int, ...], is_coalesced: bool) -> Any:
+    return torch.sparse_coo_tensor(indices, values, shape, is_coalesced=is_coalesced, check_invariants=False)
+
+
+def has_graph(thing: Any) -> bool:
+    """Tell whether this is a tensor that autograd has computed."""
+    return isinstance(thing, torch.Tensor) and thing.grad_fn is not None
+
+
+def as_state(thing: Any) -> Any:
+    """Send what a module holds. A tensor with a graph arrives as None: its gradient could not find its way back."""
+    if has_graph(thing):
+        return _nothing, ()
+    if type(thing) is weakref.ref:  # a recurrent layer has them to its weights
+        return _reference, (thing(),)
+    return as_input(thing)
+
+
+def set_attributes(thing: Any, attributes: dict[str, Any]) -> None:
+    """Give an unpickled object its attributes, without its own `__setstate__`."""
+    vars(thing).update(attributes)
+
+
+def _nothing() -> None:
+    return None
+
+
+def _reference(target: Any) -> Any:
+    """Return a weak reference; for None a dead one."""
+    return weakref.ref(set() if target is None else target)
+
+
+def as_input(thing: Any) -> Any:
+    """Send a batch, or what `loss_of` captures. The model's own parameters have been dealt with before."""
+    if isinstance(thing, torch.Tensor) and thing.requires_grad:
+        raise ForeignTensorError(thing)
+    if isinstance(thing, torch.nn.Module) and is_parametrized(thing):  # it refuses pickle, which cannot name its class
+        return copyreg.__newobj__, (type(thing),), vars(thing), None, None, set_attributes  # type: ignore[attr-defined]
+    if type(thing).__base__ is torch.fx.GraphModule:  # pickle would trace its code again, which may change it
+        attributes = {name: value for name, value in vars(thing).items() if name != _compat.GRAPH_ATTRIBUTE}
+        return _module_with, (type(thing).forward,), attributes, None, None, set_attributes
+    return by_value(thing)
+
+
+def _module_with(forward: Any) -> Any:
+    return type("GraphModule", (torch.nn.Module,), {"forward": forward})()

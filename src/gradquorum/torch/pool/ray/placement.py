@@ -1,0 +1,177 @@
+"""A pool on Ray: the tables and their round are on the shards, and all other parameters travel with each step."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Hashable, Iterator, Mapping, Sequence
+from typing import Any, cast
+
+import torch
+
+from gradquorum.api.groups import AccumulatorGroup
+from gradquorum.api.internal import target_of
+from gradquorum.api.parameters import Parameters
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.pool.group_pool import offer
+from gradquorum.pool.pickling import decode, encode
+from gradquorum.pool.worker import Parcel, Task
+from gradquorum.targets.ray.client.session import see_stamp
+from gradquorum.targets.ray.client.target import RayTarget
+from gradquorum.targets.ray.options import Target
+from gradquorum.torch.pool.pickling import bytes_of
+from gradquorum.torch.pool.placement import AbstractLink, AbstractPlacement, write_error
+from gradquorum.torch.pool.ray.optimizers import check_optimizers
+from gradquorum.torch.pool.ray.tables import ShardedTables, choose_tables
+from gradquorum.torch.weights.gradients import as_slices
+from gradquorum.torch.weights.keyed import is_keyed
+from gradquorum.torch.weights.sharded import reporting_deaths
+
+_STAMP = "stamp"
+"""The key of the parcel that tells which update a lookup must wait for."""
+
+
+class RayPlacement(AbstractPlacement):
+    """Only the tables have a round. The other gradients come back in the workers' answers."""
+
+    def __init__(self, model: Any, target: Any, optimizer: Any, seed: int) -> None:
+        if not isinstance(target, Target) and not (isinstance(target, str) and target == "ray"):
+            raise InvalidArgumentError(
+                f"target: expected None for this machine, 'ray' or a gradquorum.ray.Target, got {target!r}"
+            )
+        tables = choose_tables(model, check_optimizers(optimizer))
+        self._members = {id(table.weight): name for name, table in tables.items()}
+        self._sort(dict(model.named_parameters()))
+        self._tables = ShardedTables(tables, target, seed) if tables else None
+        self._bundles: dict[str, _Bundle] = {}
+        self._parcels: dict[Hashable, Parcel] = {}
+
+    @property
+    def parameters(self) -> Parameters | None:
+        if self._tables is None:
+            return None
+        self._tables.round.make_steps()
+        return self._tables.params
+
+    def _sort(self, parameters: Mapping[str, Any]) -> None:
+        """Note the member of each table by its present name, and the parameters that stay in the chief."""
+        self._names = {name: self._members[id(one)] for name, one in parameters.items() if id(one) in self._members}
+        self._others = {name: one for name, one in parameters.items() if name not in self._names}
+        for name, one in self._others.items():
+            if is_keyed(one):
+                raise InvalidArgumentError(
+                    f"model: {name}: expected only the keyed tables that the pool began with, got a new one; close the "
+                    "pool, and make another"
+                )
+            if not one.is_cpu or one.layout is not torch.strided:
+                raise InvalidArgumentError(
+                    f"model: {name}: expected a dense parameter on the CPU, got a {one.layout} one on {one.device}; "
+                    "only an embedding that shares its weight with no other kind of layer may be on meta"
+                )
+
+    def prepare(self, parameters: Mapping[str, Any]) -> Hashable:
+        if self._tables is not None:
+            self._tables.check_on_shards()
+        self._sort(parameters)
+        return tuple((one.shape, one.dtype) for one in self._others.values())
+
+    def link(self) -> _Link:
+        # Two bundles, so that frozen parameters need not travel again. The job itself has the first values of both.
+        self._bundles = {
+            key: _Bundle({name: one for name, one in self._others.items() if one.requires_grad is is_trained})
+            for key, is_trained in (("trained", True), ("frozen", False))
+        }
+        self._parcels = {}
+        return _Link(None if self._tables is None else self._tables.group, self._names, self._bundles)
+
+    def reduce(self, thing: Any) -> Any:
+        return thing.reduce_for_worker() if id(thing) in self._members else NotImplemented
+
+    def begin(self) -> int:
+        for key, bundle in self._bundles.items():
+            if bundle.find_change() is not None:
+                self._parcels[key] = Parcel(bundle.read())
+        if self._tables is None:
+            return 0
+        step = self._tables.round.begin()
+        self._parcels[_STAMP] = Parcel(encode(self._tables.round.stamp))
+        return step
+
+    def parcels(self) -> Mapping[Hashable, Parcel]:
+        return self._parcels
+
+    def collect(self, notes: Sequence[Any]) -> Mapping[str, Any]:
+        if self._tables is None:
+            return {}
+        reached = {name: self._names[name] for names in notes for name in names}
+        self._tables.round.complete(len(notes), reached.values())
+        return {name: self._tables.round.pending[member] for name, member in reached.items()}
+
+    def abort(self) -> None:
+        if self._tables is not None:
+            self._tables.round.abort()
+
+    def gathered(self, meta: bool) -> contextlib.AbstractContextManager[None]:
+        return contextlib.nullcontext() if self._tables is None else self._tables.gathered(meta=meta)
+
+    def close(self) -> None:
+        self._bundles, self._parcels = {}, {}
+        if self._tables is not None:
+            self._tables.close()
+
+
+class _Bundle:
+    """Parameters that travel together, with the bytes that they had when they last did."""
+
+    def __init__(self, parameters: dict[str, Any]) -> None:
+        self._parameters = parameters
+        self.read()
+
+    def read(self) -> bytes:
+        """Return their bytes."""
+        self._content = b"".join([bytes_of(one) for one in self._parameters.values()])
+        return self._content
+
+    def write(self, content: bytes) -> None:
+        """Give a worker's parameters, which are contiguous, the bytes of the chief's."""
+        self._content = content
+        for _, memory, start in self._places():
+            memory.data[:] = memoryview(content)[start : start + len(memory)]
+
+    def find_change(self) -> str | None:
+        """Return the name of one that has changed since. Versions would miss a write through `.data`."""
+        return next((name for name, memory, at in self._places() if not self._content.startswith(memory, at)), None)
+
+    def _places(self) -> Iterator[tuple[str, Any, int]]:
+        start = 0
+        for name, parameter in self._parameters.items():
+            yield name, bytes_of(parameter), start
+            start += parameter.nbytes
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _Bundle, (self._parameters,)
+
+
+class _Link(AbstractLink):
+    def __init__(self, group: AccumulatorGroup | None, members: dict[str, str], bundles: dict[str, _Bundle]) -> None:
+        self._group, self._members, self._bundles = group, members, bundles
+
+    def receive(self, key: Any, content: bytes) -> None:
+        if key == _STAMP and self._group is not None:
+            see_stamp(cast(RayTarget, target_of(self._group)).client.shared_name, decode(content))
+        else:
+            self._bundles[key].write(content)
+
+    @contextlib.contextmanager
+    def computing(self, parameters: Mapping[str, Any], trace_writes: bool) -> Iterator[None]:
+        yield
+        for bundle in self._bundles.values():
+            if (name := bundle.find_change()) is not None:
+                raise write_error(name)
+
+    def offer(self, gradients: dict[str, Any], task: Task) -> list[str]:
+        """Return the names of the tables that the batch has reached."""
+        reached = [name for name in self._members if name in gradients]
+        if self._group is not None:
+            with reporting_deaths():
+                offer(self._group, {self._members[name]: as_slices(gradients.pop(name)) for name in reached}, task)
+        return reached

@@ -1,0 +1,304 @@
+"""Moving a model's tables to the shards and back, while its parameters stay the same objects."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from gradquorum.api.groups import AccumulatorGroup
+from gradquorum.api.internal import tables_of
+from gradquorum.api.parameters import Parameters
+from gradquorum.core.errors import ClosedError, InvalidArgumentError, InvalidDTypeError, UnavailableError
+from gradquorum.tables.initializers import Normal
+from gradquorum.tables.optimizers import SGD, RowOptimizer
+from gradquorum.tables.settings import Keying
+from gradquorum.tables.table import Part, TableLayout
+from gradquorum.torch import _compat
+from gradquorum.torch.modules import Usage, sparse_spec, survey
+from gradquorum.torch.pool.ray.optimizers import STAYS, columns_of, group_of, num_updates_of, row_optimizer, state_of
+from gradquorum.torch.pool.ray.round import TableRound
+from gradquorum.torch.tensors import DTYPES
+from gradquorum.torch.weights.keyed import KeyedWeight, check_optimizer, is_keyed
+from gradquorum.torch.weights.module_table import ModuleTable
+from gradquorum.torch.weights.sharded import ShardedWeight, hooks_refused, options_refused, reporting_deaths
+
+
+class MovedTable(NamedTuple):
+    """A table as the pool has found it."""
+
+    weight: Any
+    """The user's parameter, whose class and content change."""
+    kind: type
+    """Its own class."""
+    padding_ids: list[int]
+    optimizer: Any
+    """None for a frozen table that has none."""
+    rule: RowOptimizer
+    """Says which state the shards keep."""
+    meta_state: dict[str, Any] | None
+    """The optimizer's state, if the table was on ``meta``."""
+    keying: Keying | None
+    """The settings of a keyed table."""
+
+    @property
+    def state(self) -> dict[str, Any]:
+        """What the optimizer has for it now."""
+        return {} if self.optimizer is None else self.optimizer.state.get(self.weight, {})
+
+
+def choose_tables(model: Any, optimizers: Sequence[Any]) -> dict[str, MovedTable]:
+    """Return the tables that belong on the shards, by the names of their parameters.
+
+    Raises:
+        InvalidArgumentError: one of them cannot work there.
+    """
+    return {
+        usage.name: _check_table(usage.name, usage.weight, usage.embeddings, optimizers)
+        for usage in survey(model)
+        if _belongs_on_shards(usage)
+    }
+
+
+def _belongs_on_shards(usage: Usage) -> bool:
+    if is_keyed(usage.weight):
+        return isinstance(usage.weight, (KeyedWeight, ShardedWeight))
+    return usage.is_table and (usage.weight.is_meta or all(module.sparse for module in usage.embeddings))
+
+
+def _check_table(name: str, weight: Any, modules: list[Any], optimizers: Sequence[Any]) -> MovedTable:
+    if isinstance(weight, ShardedWeight):
+        raise InvalidArgumentError(f"model: {name}: expected an ordinary table, got one of another pool; close that")
+    if weight.dtype not in DTYPES.values():
+        raise InvalidDTypeError(f"{name}: expected float32 or float64 for the shards, got {weight.dtype}; {STAYS}")
+    if any(module.max_norm is not None or module.scale_grad_by_freq for module in modules):
+        raise options_refused(name)
+    _check_no_hooks(name, weight)
+    owners = [(one, group) for one in optimizers if (group := group_of(one, weight)) is not None]
+    if len(owners) > 1 or (weight.requires_grad and not owners):
+        raise InvalidArgumentError(
+            f"optimizer: {name}: expected one optimizer for a table on the shards, got {len(owners)}; give the pool "
+            f"optimizer=, or a list of all; {STAYS}"
+        )
+    optimizer, rule = (owners[0][0], row_optimizer(name, *owners[0])) if owners else (None, SGD())
+    padding_ids = [module.padding_idx for module in modules if module.padding_idx is not None]
+    keying = weight.own.table.keying if isinstance(weight, KeyedWeight) else None
+    if keying is not None:
+        check_optimizer(optimizer)
+    table = MovedTable(weight, type(weight), padding_ids, optimizer, rule, None, keying)
+    return table._replace(meta_state=table.state) if weight.is_meta else table
+
+
+def _check_no_hooks(name: str, weight: Any) -> None:
+    if any(_compat.gradient_hooks(weight)):
+        raise hooks_refused(name)
+
+
+class ShardedTables:
+    """Keeps tables and their optimizer's state on the shards until `close`, and has the optimizers step them there.
+
+    Attributes:
+        group: gets the workers' gradients of the tables.
+        params: the tables.
+        weights: the user's parameters, by member.
+        round: the state of their gradient.
+    """
+
+    def __init__(self, tables: dict[str, MovedTable], target: Any, seed: int) -> None:
+        """Move the tables. If that fails, the model and its optimizers are as they were."""
+        self._tables, self.weights = tables, {name: table.weight for name, table in tables.items()}
+        self._is_gathered = self._is_closed = False
+        specs = {name: sparse_spec(one, one.dtype, "SUM") for name, one in self.weights.items()}
+        drawn = {name: Normal(0, 1) for name, one in self.weights.items() if one.is_meta}
+        keyings = {name: table.keying for name, table in tables.items() if table.keying}
+        with contextlib.ExitStack() as stack:
+            self.group = AccumulatorGroup(specs, target=target, order="worker", max_per_worker=1)
+            stack.callback(self.group.close, for_all=True)
+            rules = {name: table.rule for name, table in tables.items()}
+            self.params = stack.enter_context(Parameters(self.group, rules, init={**drawn, **keyings}, seed=seed))
+            self.round = TableRound(self.group, self.params, self.weights)
+            for name in drawn:
+                if ids := tables[name].padding_ids:
+                    self.params.assign(name, ids, np.zeros((len(ids), tables[name].weight.shape[1]), specs[name].dtype))
+            self._scatter(list(tables))
+            for optimizer in {table.optimizer for table in tables.values()} - {None}:
+                stack.enter_context(optimizer.register_step_pre_hook(self._step))
+                stack.enter_context(optimizer.register_state_dict_pre_hook(self._check_state_is_here))
+                stack.enter_context(optimizer.register_load_state_dict_pre_hook(self._check_state_is_here))
+            self._closing = stack.pop_all()
+
+    def check_on_shards(self) -> None:
+        """Refuse a step while the tables are in the chief."""
+        if self._is_gathered:
+            raise InvalidArgumentError(
+                "backward: expected the tables on the shards, got them in the chief; end the block of "
+                "`with pool.gathered():` before the next step. If its end has failed, close the pool"
+            )
+
+    @contextlib.contextmanager
+    def gathered(self, *, meta: bool) -> Iterator[None]:
+        """Make the tables ordinary for a block; those that were on ``meta`` only with `meta`."""
+        if self._is_closed:
+            yield
+            return
+        away = self._on_shards()
+        coming = [name for name in away if meta or self._tables[name].meta_state is None]
+        staying = [self.weights[name] for name in away if name not in coming and not self.weights[name].passes_for_meta]
+        self._gather(coming)
+        was_gathered, self._is_gathered = self._is_gathered, True
+        try:
+            for weight in staying:
+                weight.passes_for_meta = True
+            yield
+        finally:
+            if not self._is_closed:
+                for weight in staying:
+                    weight.passes_for_meta = False
+                self._scatter(coming)
+                self._is_gathered = was_gathered
+
+    def close(self) -> None:
+        """Make the model and its optimizers ordinary for good, and end the shards.
+
+        Raises:
+            UnavailableError: the tables are lost. They are full of NaN then, or empty if keyed, ready for a
+                `load_state_dict`.
+        """
+        if self._is_closed:
+            return
+        coming = [name for name in self._on_shards() if self._tables[name].meta_state is None]
+        try:
+            if coming:
+                self._gather(coming)
+        except UnavailableError:
+            for name in coming:
+                self._adopt(
+                    name, self._new_columns(name, math.nan), 1, self._new_keyed(name, self._tables[name].keying)
+                )
+            self._finish()
+            raise
+        self._finish()  # not after another error, such as a lack of memory: the shards have the only copy
+
+    def _finish(self) -> None:
+        self.round.abort()
+        for name in self._on_shards():
+            table = self._tables[name]
+            table.weight.grad = None
+            values = torch.empty(table.weight.shape, dtype=table.weight.dtype, device="meta")
+            _put(table, torch.nn.Parameter(values), table.kind, table.meta_state)
+        self._is_closed = True
+        with contextlib.suppress(UnavailableError, ClosedError):
+            self._closing.close()
+
+    # Hooks of the optimizers
+
+    def _step(self, optimizer: Any, *_: Any) -> None:
+        own = [name for name in self._on_shards() if self._tables[name].optimizer is optimizer]
+        groups = {name: group_of(optimizer, self.weights[name]) for name in own}
+        self.round.step({name: row_optimizer(name, optimizer, group) for name, group in groups.items() if group})
+
+    def _check_state_is_here(self, optimizer: Any, *_: Any) -> None:
+        for name in self._on_shards():
+            if self._tables[name].optimizer is optimizer and not self.weights[name].passes_for_meta:
+                raise InvalidArgumentError(
+                    f"optimizer: expected its whole state in the chief, but that of {name!r} is on the shards; save or "
+                    "load it in a block of `with pool.gathered():`"
+                )
+
+    # Moving
+
+    def _on_shards(self) -> list[str]:
+        return [name for name, weight in self.weights.items() if isinstance(weight, ShardedWeight)]
+
+    @torch.inference_mode(False)
+    def _scatter(self, names: list[str]) -> None:
+        """Move tables to the shards. The chief lets go of none until all are there."""
+        specs, contents = tables_of(self.params), dict[str, Any]()
+        for name in names:
+            table, spec = self._tables[name], specs[name]
+            _check_no_hooks(name, table.weight)
+            shape = table.weight.table.shape if table.keying else table.weight.shape
+            if (shape, table.weight.dtype) != (spec.shape, DTYPES[spec.dtype]):
+                raise InvalidArgumentError(
+                    f"{name}: expected {spec.dtype} of shape {list(spec.shape)} as on the shards, got "
+                    f"{table.weight.dtype} of shape {list(shape)}; close the pool, and make a new one"
+                )
+            if table.keying:
+                table.weight.own.attach_optimizer_state(table.state, table.rule)
+                contents[name] = table.weight.own.table
+            elif not table.weight.is_meta:
+                contents[name] = columns_of(name, table.weight, table.state, table.rule)
+        with reporting_deaths():
+            for name, content in contents.items():
+                self.round.store.write_table(name, content, num_updates_of(self._tables[name].state))
+        for name in names:
+            weight = ShardedWeight(self.params, name)
+            weight.table_round = self.round
+            _put(self._tables[name], weight, ShardedWeight, None)
+
+    def _gather(self, names: list[str]) -> None:
+        """Bring tables into the chief, with their gradient. None changes until all are here."""
+        if names:
+            self.round.fetch_gradients()
+        found = {name: self._read(name) for name in names}
+        for name, content in found.items():
+            self._adopt(name, *content)
+
+    def _read(self, name: str) -> tuple[Part, int, ModuleTable | None]:
+        columns = self._new_columns(name, 0.0)
+
+        def receive(part: Part) -> None:
+            for column, array in columns.items():
+                array[part["ids"]] = part[column]
+
+        with reporting_deaths():
+            store = self.round.store
+            own = self._new_keyed(name, *store.read_keying(name)) if self._tables[name].keying else None
+            return columns, store.read_table(name, own.table.restore if own else receive), own
+
+    def _new_keyed(self, name: str, keying: Keying | None, clock: int = 0) -> ModuleTable | None:
+        if keying is None:
+            return None
+        own = ModuleTable.of(tables_of(self.params)[name], keying, clock)
+        own.table.reset_state(self._tables[name].rule)
+        return own
+
+    def _new_columns(self, name: str, value: float) -> Part:
+        spec = tables_of(self.params)[name]
+        widths = TableLayout(spec, self._tables[name].rule).widths
+        dtype = DTYPES[spec.dtype]
+        num_rows = max(spec.shape[0], 0)  # the columns of a keyed table stay in it
+        return {
+            column: torch.full((num_rows, width), value, dtype=dtype, device="cpu").numpy()
+            for column, width in widths.items()
+        }
+
+    @torch.inference_mode(False)
+    def _adopt(self, name: str, columns: Part, num_updates: int, own: ModuleTable | None) -> None:
+        table = self._tables[name]
+        state = state_of(columns, num_updates, table.rule)
+        if own is not None:
+            own.set_state_owner(state)
+        _put(
+            table, KeyedWeight(own) if own else torch.nn.Parameter(torch.from_numpy(columns["rows"])), table.kind, state
+        )
+
+
+def _put(table: MovedTable, content: Any, kind: type, state: dict[str, Any] | None) -> None:
+    """Give a table's parameter the content of another, and a class; and its optimizer a state for it."""
+    weight = table.weight
+    grad, content.requires_grad = weight.grad, weight.requires_grad
+    _compat.swap_contents(weight, content)
+    ours = getattr(weight, "OWN_ATTRIBUTES", ())
+    weight.__dict__ = {name: value for name, value in vars(weight).items() if name not in ours} | vars(content)
+    weight.__class__ = kind
+    if grad is not None and not grad.is_meta:
+        weight.grad = grad if grad.is_sparse else grad.to_sparse(1)
+    if table.optimizer is not None:
+        table.optimizer.state.pop(weight, None)
+        if state:
+            table.optimizer.state[weight] = state

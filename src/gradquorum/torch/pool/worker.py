@@ -1,0 +1,190 @@
+"""A worker's side of a loop: a copy of the model, on which it computes one batch's gradient after another."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import torch
+
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.pool.pickling import Known, Packer, unpack
+from gradquorum.pool.worker import AbstractJob, Answer, Task, seeded
+from gradquorum.torch import _compat
+from gradquorum.torch.nn.fuse import fuse_bag
+from gradquorum.torch.pool.captures import foreign_tensor, name_in
+from gradquorum.torch.pool.pickling import as_state, by_value, has_graph
+from gradquorum.torch.pool.placement import AbstractLink, write_error
+from gradquorum.torch.pool.state import Change, ModelState
+
+SETTINGS = 0
+"""The key of the parcel with `Settings`. Those of the model's state are tuples, and those of the placement strings."""
+
+
+class Settings(NamedTuple):
+    """The chief's global settings, and which parameters are trained."""
+
+    requires_grad: tuple[bool, ...]
+    default_dtype: Any
+    autocast_dtype: Any
+    """None if autocast is off."""
+    determinism: int
+    detects_anomalies: bool
+    uses_mkldnn: bool
+
+    @classmethod
+    def of(cls, parameters: Any) -> Settings:
+        """Return those of this thread."""
+        return cls(
+            tuple([parameter.requires_grad for parameter in parameters]),
+            torch.get_default_dtype(),
+            torch.get_autocast_dtype("cpu") if torch.is_autocast_enabled("cpu") else None,
+            torch.get_deterministic_debug_mode(),
+            torch.is_anomaly_enabled(),
+            bool(torch.backends.mkldnn.enabled),
+        )
+
+    def adopt(self, parameters: Any) -> None:
+        """Make them this thread's, except for autocast."""
+        for parameter, requires_grad in zip(parameters, self.requires_grad, strict=True):
+            if parameter.requires_grad != requires_grad:
+                parameter.requires_grad_(requires_grad)
+        torch.set_default_dtype(self.default_dtype)
+        torch.set_deterministic_debug_mode(self.determinism)
+        torch.set_anomaly_enabled(self.detects_anomalies, torch.is_anomaly_check_nan_enabled())
+        torch.backends.mkldnn.enabled = self.uses_mkldnn  # type: ignore[assignment]
+
+
+class Model(NamedTuple):
+    """A model with its parts by name, in the order that chief and workers agree on."""
+
+    root: Any
+    modules: dict[str, Any]
+    parameters: dict[str, Any]
+
+    @classmethod
+    def of(cls, root: Any) -> Model:
+        """Return a model as it is now."""
+        return cls(root, dict(root.named_modules()), dict(root.named_parameters()))
+
+    def known(self) -> Known:
+        """Return its parts, which outputs and state may refer to."""
+        return Known([*self.modules.values(), *self.parameters.values()])
+
+
+class Job(AbstractJob):
+    """Runs `loss_of` and its backward pass. Its result has changes of state, loss, output and some gradients."""
+
+    def __init__(self, model: Model, loss_of: Callable[..., Any], link: AbstractLink, num_threads: int | None) -> None:
+        """Without `num_threads`, it runs in the chief's process."""
+        self._model, self._loss_of, self._link, self._is_inline = model, loss_of, link, num_threads is None
+        for module in model.modules.values():
+            fuse_bag(module)  # its gradients will be merged anyway
+        self._known, self._state = model.known(), ModelState(model.modules, list(model.parameters.values()))
+        self._autocast_dtype, self._is_first = None, True
+        if num_threads is not None:
+            torch.set_num_threads(num_threads)
+
+    def receive(self, key: Any, content: bytes) -> None:
+        if isinstance(key, str):
+            self._link.receive(key, content)
+            return
+        [value] = unpack(content, self._known)
+        if key == SETTINGS:
+            value.adopt(self._model.parameters.values())
+            self._autocast_dtype = value.autocast_dtype
+        else:
+            first = self._state.first.get(key) if value.is_in_place else None
+            if isinstance(first, torch.Tensor) and type(value.value) is torch.Tensor and not first.is_sparse:
+                first.detach_().data = value.value  # its memory may be the chief's, which we cannot write
+                self._state.set(key, first)
+            else:
+                self._state.set(key, value.value, first)
+            self._state.accept(key)
+
+    def run(self, task: Task) -> Answer:
+        parameters, before = self._model.parameters, self._identities()
+        [batch] = unpack(task.batch)
+        trace_writes = self._is_first or task.is_suspect or self._is_inline
+        with self._link.computing(parameters, trace_writes), seeded(task, restores=self._is_inline):
+            loss, output = self._backward(batch, task.weight)
+        after = self._identities()
+        if after != before:
+            raise write_error(next(name for name in (*before, *after) if before.get(name) != after.get(name)))
+        if self._is_first:
+            self._check_leaves(loss)
+            self._is_first = False
+        gradients = {name: one.grad for name, one in parameters.items() if one.grad is not None}
+        for name in gradients:
+            parameters[name].grad = None
+        note = self._link.offer(gradients, task)
+        gradients = {name: one.coalesce() if one.is_sparse else one for name, one in gradients.items()}
+        changes = self._state.changes()
+        kept = {key: _without_graph(change) for key, change in changes.items()} if task.slot == 0 else {}
+        packer = Packer(self._known, stays_here=self._is_inline)
+        packer.add(kept, "the state that loss_of has left on the model", as_state)
+        return Answer(
+            packer.add((loss.item(), output, gradients, note), "the output of loss_of", by_value).finish(),
+            list(changes),
+        )
+
+    def _identities(self) -> dict[str, tuple[Any, ...]]:
+        """Return what differs once a parameter is replaced, given other data, or written to as autograd sees."""
+        return {
+            f"{path}.{name}".lstrip("."): (id(one), _compat.version_of(one), _address(one))
+            for path, module in self._model.modules.items()
+            for name, one in _compat.own_parameters(module).items()
+            if one is not None
+        }
+
+    def _backward(self, batch: Any, share: float) -> tuple[Any, Any]:
+        dtype = self._autocast_dtype
+        with torch.enable_grad():
+            # Without the cache: under the chief's own autocast it would outlive the parameters' values.
+            with torch.autocast("cpu", dtype, enabled=dtype is not None, cache_enabled=False):
+                returned = self._loss_of(self._model.root, batch)
+            loss, output = returned if isinstance(returned, tuple | list) and len(returned) == 2 else (returned, None)
+            _check_loss(loss, needs_gradient=share > 0)
+            if any(parameter.grad is not None for parameter in self._model.parameters.values()):
+                raise InvalidArgumentError(
+                    "loss_of: expected it only to return the loss, got one that has made gradients; delete its "
+                    "backward(), which the pool calls"
+                )
+            if share > 0:  # the mean loss of an empty batch is NaN
+                (loss * share).backward()
+        return loss, output
+
+    def _check_leaves(self, loss: Any) -> None:
+        """Refuse a loss of another model, such as a global variable that this worker has made anew by an import."""
+        nodes, seen = [loss.grad_fn], set()
+        while nodes:
+            node = nodes.pop()
+            if node is not None and node not in seen:
+                seen.add(node)
+                leaf = getattr(node, "variable", None)
+                if isinstance(leaf, torch.nn.Parameter) and id(leaf) not in self._known.places:
+                    raise foreign_tensor(f"loss_of: {name_in(self._loss_of, leaf)}", leaf)
+                nodes += [following for following, _ in node.next_functions]
+
+
+def _address(parameter: Any) -> int:
+    return int(parameter.data_ptr()) if parameter.layout is torch.strided and parameter.numel() else 0
+
+
+def _without_graph(change: Change) -> Change:
+    """Keep the numbers of a tensor that was written to in place, such as a memory of past activations."""
+    return change._replace(value=change.value.detach()) if change.is_in_place and has_graph(change.value) else change
+
+
+def _check_loss(loss: Any, needs_gradient: bool) -> None:
+    if not isinstance(loss, torch.Tensor) or loss.numel() != 1 or not loss.is_floating_point():
+        got = f"a {loss.dtype} tensor {list(loss.shape)}" if isinstance(loss, torch.Tensor) else type(loss).__name__
+        raise InvalidArgumentError(
+            f"loss_of: expected it to return a tensor with one number, or (loss, anything); got {got}. For the losses "
+            "of several examples, return their mean()"
+        )
+    if needs_gradient and not loss.requires_grad:
+        raise InvalidArgumentError(
+            "loss_of: expected a loss that depends on the model's parameters, got one that needs no gradient; do not "
+            "detach it, and leave backward() to the pool. Give a batch without examples the weight 0"
+        )

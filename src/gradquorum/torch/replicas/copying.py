@@ -1,0 +1,136 @@
+"""Copies of a model in which weights of this package stand in for parameters, and its embeddings for PyTorch's."""
+
+from __future__ import annotations
+
+import copy
+import types
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.torch import _compat
+from gradquorum.torch.modules import EMBEDDINGS
+from gradquorum.torch.nn.embeddings import Embedding, EmbeddingBag
+from gradquorum.torch.nn.fuse import HOOK_KEY
+from gradquorum.torch.weights.base import MemberWeight
+from gradquorum.torch.weights.table import TableWeight
+
+_OF_ANY_MODULE = frozenset(vars(torch.nn.Module()))
+
+
+def copy_with(model: Any, weights: Mapping[str, MemberWeight]) -> Any:
+    """Return a deep copy of a model with these weights in place of the parameters of their names.
+
+    The weights take over the parameters' hooks and attributes. Embeddings that get a `TableWeight` become ours.
+
+    Raises:
+        InvalidArgumentError: the copy would not do what the model does.
+    """
+    named = dict(model.named_parameters())
+    memo: dict[int, Any] = {id(named[name]): weight for name, weight in weights.items()}
+    tables = []
+    for path, module in model.named_modules():
+        if isinstance(module, torch.jit.ScriptModule) and any(id(one) in memo for one in module.parameters()):
+            raise InvalidArgumentError(
+                f"{path or 'model'}: expected a module in Python, got one in TorchScript, whose parameters cannot be "
+                "replaced; give the module that it was made from"
+            )
+        if isinstance(module, EMBEDDINGS) and isinstance(weight := memo.get(id(_weight_of(module))), TableWeight):
+            memo[id(module)] = stand_in(path, module, weight)
+            tables.append(module)
+    try:
+        with _CopyTensors({name: named[name] for name in weights}):
+            copied = copy.deepcopy(model, memo)
+            for module in tables:  # other code may read its attributes
+                own = {name: value for name, value in vars(module).items() if name not in _OF_ANY_MODULE}
+                vars(memo[id(module)]).update(copy.deepcopy(own, memo))
+            for name, weight in weights.items():
+                weight.adopt(named[name], memo)
+    except InvalidArgumentError:
+        raise
+    except (TypeError, RuntimeError, copy.Error) as error:
+        raise InvalidArgumentError(
+            f"model: expected one that copy.deepcopy can copy, got {type(error).__name__}: {error}; take that part off "
+            "the model, and give it to the replica afterwards"
+        ) from error
+    _rebind_closures(memo, {id(one) for one in (*model.modules(), *named.values())} & memo.keys())
+    return copied
+
+
+def _rebind_closures(memo: dict[int, Any], parts: set[int]) -> None:
+    """Make copied lambdas and hooks use the copy's parts. `deepcopy` leaves them computing with the model's."""
+
+    def rebound(cell: Any) -> Any:
+        is_part = cell != types.CellType() and id(cell.cell_contents) in parts
+        return types.CellType(memo[id(cell.cell_contents)]) if is_part else cell
+
+    for holder in list(memo.values()):
+        holder = vars(holder) if isinstance(holder, torch.nn.Module) else holder
+        items = holder.items() if isinstance(holder, dict) else enumerate(holder) if type(holder) is list else ()
+        for key, old in list(items):
+            if isinstance(old, types.FunctionType) and old.__closure__:
+                cells = tuple(map(rebound, old.__closure__))
+                if any(new is not cell for new, cell in zip(cells, old.__closure__, strict=True)):
+                    new = types.FunctionType(old.__code__, old.__globals__, old.__name__, old.__defaults__, cells)
+                    new.__kwdefaults__, new.__dict__ = old.__kwdefaults__, old.__dict__
+                    holder[key] = new
+
+
+def _weight_of(module: Any) -> Any:
+    """Return an embedding's weight if it is a parameter, without computing one that is parametrized."""
+    return dict(module.named_parameters(recurse=False)).get("weight")
+
+
+def stand_in(path: str, module: Any, weight: TableWeight) -> Any:
+    """Return our embedding for one of PyTorch's.
+
+    Raises:
+        InvalidArgumentError: it does more than look rows up.
+    """
+    is_bag = isinstance(module, torch.nn.EmbeddingBag)
+    hooks: list[Mapping[int, object]] = [*_compat.call_hooks(module)]
+    if not module.sparse:  # those of its weight expect a dense gradient
+        hooks.append(_compat.gradient_hooks(module.weight)[0])
+    is_plain = getattr(module.forward, "__func__", None) is EMBEDDINGS[is_bag].forward
+    has_hooks = any(key != HOOK_KEY for each in hooks for key in each)  # those of `fuse` change no result
+    if not is_plain or has_hooks or len([*module.parameters(), *module.buffers(), *module.children()]) > 1:
+        raise InvalidArgumentError(
+            f"{path or 'model'}: expected a plain embedding, got a {type(module).__name__} with a forward, hooks or "
+            f"tensors of its own; move those to a module around it, or look all of it up with whole=[{path!r}]"
+        )
+    options = {"mode": module.mode, "include_last_offset": module.include_last_offset} if is_bag else {}
+    ours = (EmbeddingBag if is_bag else Embedding)(
+        weight.params, weight.member, padding_idx=module.padding_idx, **options
+    )
+    ours.weight = weight  # tied modules share it
+    added = {name for name in dir(type(module)) if name[:2] != "__"} - {*dir(ours)}
+    ours._replaces = path, frozenset(added)  # noqa: SLF001
+    return ours.train(module.training).to("cpu" if module.weight.is_meta else module.weight.device)
+
+
+class _CopyTensors(torch.overrides.TorchFunctionMode):
+    """Sees each tensor that `deepcopy` meets, wherever the model keeps it."""
+
+    def __init__(self, replaced: Mapping[str, Any]) -> None:
+        super().__init__()
+        self._names = {_memory_of(one): name for name, one in replaced.items()}
+        self._names.pop(0, None)
+
+    def __torch_function__(self, function: Any, kinds: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if function is torch.Tensor.__deepcopy__:
+            tensor = args[0]
+            if (name := self._names.get(_memory_of(tensor))) is not None:
+                raise InvalidArgumentError(
+                    f"model: {name}: expected no other tensor in its memory, got a view that the model keeps, which "
+                    "would not follow the training; make the view where it is used"
+                )
+            if not tensor.is_leaf:  # left by an earlier call, or by `weight_norm`; PyTorch does not copy a graph
+                return tensor.detach().clone()
+        return function(*args, **(kwargs or {}))
+
+
+def _memory_of(tensor: Any) -> int:
+    """Return the address of a tensor's storage, or 0."""
+    return int(tensor.untyped_storage().data_ptr()) if tensor.layout is torch.strided and tensor.numel() else 0

@@ -1,0 +1,216 @@
+"""`Parameters` from an ordinary model, and their values back into one."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import torch
+
+from gradquorum.api.groups import AccumulatorGroup
+from gradquorum.api.parameters import Parameters, mark_initial
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.inputs.names import renamed
+from gradquorum.core.inputs.specs import DenseSpec, Reduction
+from gradquorum.tables.checkpoint import has_checkpoint
+from gradquorum.tables.initializers import Initializer, Normal
+from gradquorum.tables.optimizers import RowOptimizer
+from gradquorum.tables.settings import Keying, check_folder
+from gradquorum.torch.modules import EMBEDDINGS, check_model, sparse_spec, survey
+from gradquorum.torch.tensors import DTYPES, check_parameters
+from gradquorum.torch.weights.keyed import KeyedWeight
+from gradquorum.torch.weights.table import TableWeight, check_params
+
+
+def make_parameters(
+    model: torch.nn.Module,
+    optimizer: RowOptimizer | Mapping[str, RowOptimizer],
+    *,
+    num_workers: int | None = None,
+    reduction_type: Reduction = "MEAN_BY_COUNT",
+    init: Any = None,
+    seed: int = 0,
+    max_norm: float | None = None,
+    checkpoint: str | os.PathLike[str] | None = None,
+    checkpoint_every: int | None = None,
+    **options: Any,
+) -> tuple[AccumulatorGroup, Parameters]:
+    """Return a new group for a model's gradients, and its `Parameters`, which begin with the model's values.
+
+    The members have the names of the model's parameters. The table of an `Embedding` or `EmbeddingBag` is a sparse
+    member, frozen or not and whatever its ``sparse=``, unless another kind of layer shares it. Other parameters are
+    dense members, unless they are frozen; one without dims has the shape `[1]`. Buffers are no members. A keyed
+    table is a keyed member with its module's settings. Its rows are assigned, so their ages begin anew.
+
+    Args:
+        model: it is not changed. Tables on the ``meta`` device are drawn where they will live.
+        optimizer: as for `Parameters`, one for all members or a mapping.
+        num_workers: makes the group fit a `SyncReplicas` of so many: ``expected_workers`` is this, and
+            ``max_per_worker`` 1 unless it is given.
+        reduction_type: of all members. The default gives the gradient of the workers' mean loss.
+        init: the distribution of the tables on ``meta``, by default PyTorch's ``Normal(0, 1)``; their `padding_idx`
+            gets zeros. Or a mapping with an `init` of `Parameters` for any members.
+        seed: as for `Parameters`, like the next three.
+        max_norm: the bound of each merged gradient's global norm.
+        checkpoint: a folder to resume from and save to.
+        checkpoint_every: steps between two saves.
+        **options: of `AccumulatorGroup`, such as `target`.
+
+    Raises:
+        InvalidArgumentError: an argument is invalid, an embedding has `max_norm` or `scale_grad_by_freq`, or a dense
+            parameter on ``meta`` has no `init`. Other errors are those of `Parameters`. No group is left open.
+
+    Example:
+        >>> import torch, gradquorum as gq, gradquorum.torch as gqt
+        >>> model = torch.nn.Sequential(torch.nn.Embedding(1000, 2, device="meta"), torch.nn.Linear(2, 1))
+        >>> group, params = gqt.make_parameters(model, gq.optim.Adagrad(0.05))
+        >>> params
+        <Parameters {'0.weight': (1000, 2), '1.weight': (1, 2), '1.bias': (1,)}: step 0>
+    """
+    named, tables = _ordinary_parameters(model), find_tables(model)
+    members = {name: one for name, one in named.items() if one.requires_grad or id(one) in tables}
+    check_parameters(members.values())
+    specs = {
+        name: sparse_spec(one, one.dtype, reduction_type)
+        if id(one) in tables
+        else DenseSpec(one.dtype, _shape_of(one), reduction_type)
+        for name, one in members.items()
+    }
+    inits = _choose_inits(members, tables, init, seed)
+    is_resumed = checkpoint is not None and has_checkpoint(check_folder("checkpoint", checkpoint))
+    if num_workers is not None:
+        options = {"expected_workers": num_workers, "max_per_worker": 1, **options}
+    group = AccumulatorGroup(specs, **options)
+    try:
+        saving: dict[str, Any] = {"checkpoint": checkpoint, "checkpoint_every": checkpoint_every}
+        params = Parameters(group, optimizer, init=inits, seed=seed, max_norm=max_norm, **saving)
+        for name, one in () if is_resumed else members.items():
+            padding_idx = tables[id(one)].padding_idx if id(one) in tables else None
+            if padding_idx is not None and isinstance(inits[name], Initializer):
+                params.assign(name, [padding_idx], np.zeros((1, one.shape[1]), specs[name].dtype))
+                mark_initial(params)
+            elif isinstance(one, KeyedWeight) and inits[name] is one.own.table.keying and one.num_rows():
+                params.assign(name, *one.export_rows(None)[:2])
+                mark_initial(params)
+    except BaseException:
+        group.close()
+        raise
+    return group, params
+
+
+def _choose_inits(members: dict[str, Any], tables: dict[int, Any], init: Any, seed: int) -> dict[str, Any]:
+    """Return the first values of each member: those given by name, else the model's, else a distribution."""
+    if not (init is None or isinstance(init, Mapping | Initializer)):
+        raise InvalidArgumentError(
+            f"init: expected gq.init.Uniform(low, high), gq.init.Normal(mean, std) or a mapping by member, got {init!r}"
+        )
+    if isinstance(init, Initializer) and not any(one.is_meta for one in members.values()):
+        raise InvalidArgumentError(
+            "init: expected a model with tables on the meta device to draw, got one that has all its values; to "
+            "replace some, give a mapping by member"
+        )
+    inits = dict(init) if isinstance(init, Mapping) else {}
+    for name, one in members.items():
+        if isinstance(one, KeyedWeight):
+            own = one.own.table.keying
+            inits[name] = Keying.of(inits[name], seed, name, own.admit_after, own.evict_after) if name in inits else own
+        elif name in inits:
+            continue
+        elif not one.is_meta:
+            inits[name] = one.detach().reshape(_shape_of(one))
+        elif id(one) in tables:
+            inits[name] = init if isinstance(init, Initializer) else Normal(0, 1)
+        else:
+            raise InvalidArgumentError(
+                f"model: {name}: expected values for a dense parameter, got one on the meta device; make only the "
+                f"embeddings there, or give init={{{name!r}: ...}}"
+            )
+    return inits
+
+
+def load_parameters(model: torch.nn.Module, params: Parameters) -> None:
+    """Copy the values of `Parameters` into an ordinary model. Its parameters on ``meta`` move to the CPU.
+
+    Buffers, such as the averages of `BatchNorm`, are not in `params`. Take them from a replica first, with
+    ``model.load_state_dict(replica.state_dict(), strict=False)``.
+
+    Raises:
+        InvalidArgumentError: the model does not fit the parameters. Nothing has changed. Other errors are those of
+            `Parameters.export`.
+
+    Threads:
+        Call it while no update runs, or the members may be of different steps.
+    """
+    named = _ordinary_parameters(model)
+    for name, member in match_members(named, params).items():
+        parameter = named[name]
+        if isinstance(parameter, KeyedWeight):
+            parameter.own.fill(params.export_rows(member))
+            continue
+        values = torch.from_numpy(params.export(member)).reshape(parameter.shape)
+        if parameter.is_meta:
+            _replace(model, parameter, torch.nn.Parameter(values, parameter.requires_grad))
+        else:
+            parameter.detach().copy_(values)
+
+
+def _replace(model: Any, old: Any, new: Any) -> None:
+    """Replace a parameter in all modules that share it."""
+    for module in model.modules():
+        for name, parameter in list(module.named_parameters(recurse=False, remove_duplicate=False)):
+            if parameter is old:
+                setattr(module, name, new)
+
+
+def find_tables(model: Any) -> dict[int, Any]:
+    """Return the first embedding of each weight that only embeddings have, by the weight's `id`.
+
+    Raises:
+        InvalidArgumentError: an embedding has an option that cannot work with several workers.
+    """
+    for path, module in model.named_modules():
+        if isinstance(module, EMBEDDINGS) and (module.max_norm is not None or module.scale_grad_by_freq):
+            raise InvalidArgumentError(
+                f"{path or 'model'}: expected an embedding without max_norm and scale_grad_by_freq, got {module}; a "
+                "worker can neither change the table nor count the ids of the others. Scale the module's output instead"
+            )
+    tables = [usage for usage in survey(model) if usage.is_table or isinstance(usage.weight, KeyedWeight)]
+    return {id(usage.weight): usage.owners[0][0] for usage in tables}
+
+
+def match_members(named: Mapping[str, Any], params: Parameters) -> dict[str, str]:
+    """Return the member of each parameter, by its name. Only a frozen one may have none.
+
+    Raises:
+        InvalidArgumentError: a parameter has no member, or another shape or dtype than it.
+    """
+    tables, found = check_params(params), {}
+    for member, name in renamed({name: name for name in named}, tables).items():
+        parameter, table = named[name], tables.get(member)
+        if table is None:
+            if parameter.requires_grad or parameter.is_meta:
+                raise InvalidArgumentError(f"model: expected parameters named as in {list(tables)}, got {name!r}")
+            continue
+        check_parameters([parameter])
+        if (_shape_of(parameter), parameter.dtype) != (table.shape, DTYPES[table.dtype]):
+            raise InvalidArgumentError(
+                f"model: {name}: expected {table.dtype} of shape {list(table.shape)} as in the Parameters, got "
+                f"{parameter.dtype} of shape {list(parameter.shape)}"
+            )
+        found[name] = member
+    return found
+
+
+def _ordinary_parameters(model: Any) -> dict[str, Any]:
+    check_model(model)
+    named = dict(model.named_parameters())
+    for name, parameter in named.items():
+        if isinstance(parameter, TableWeight):
+            raise InvalidArgumentError(f"model: expected an ordinary model, got a replica, in which {name} is no table")
+    return named
+
+
+def _shape_of(parameter: Any) -> tuple[int, ...]:
+    return parameter.table.shape if isinstance(parameter, KeyedWeight) else tuple(parameter.shape) or (1,)

@@ -1,0 +1,232 @@
+"""A worker's replica of a model: it looks up rows and dense layers in `Parameters`, and holds no table."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, TypeVar, cast
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from gradquorum.api.parameters import Parameters
+from gradquorum.core.engine import get_engine
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.torch._compat import unguarded
+from gradquorum.torch.modules import EMBEDDINGS, check_model
+from gradquorum.torch.nn.embeddings import AbstractEmbedding
+from gradquorum.torch.replicas.copying import copy_with
+from gradquorum.torch.replicas.parameters import find_tables, match_members
+from gradquorum.torch.weights.base import MemberWeight, lost_write
+from gradquorum.torch.weights.dense import DenseLayers, DenseWeight, HeldForward, has_values
+from gradquorum.torch.weights.table import Fetched, TableWeight
+
+M = TypeVar("M", bound=torch.nn.Module)
+
+_ATTRIBUTE = "_gradquorum_dense"
+"""Where a replica has its `DenseLayers`."""
+_ONE_READ = (torch.nn.Linear, torch.nn.LayerNorm, *EMBEDDINGS)
+"""Common layers that read all their weights at once, so that holding them would only cost time."""
+
+
+def make_replica(model: M, params: Parameters, *, whole: Iterable[str] = ()) -> M:
+    """Return a copy of a model, of the same class, that computes with the current values of `Parameters`.
+
+    Its embeddings are this package's `Embedding` and `EmbeddingBag`, and no table is copied. Its dense parameters are
+    current whenever they are read. One lookup gets them for a whole call of the replica, block of `fetch`, or step of a
+    `SyncReplicas` worker; any other read is a lookup of its own. Views such as ``weight.data`` keep the values that
+    they had. Changing a parameter, also by `load_state_dict`, is an error.
+
+    Buffers, and frozen parameters that are no members, are copies of the model's. Hooks on parameters run in each
+    replica, on its own gradient. It pickles wherever `params` and those hooks do; `multiprocessing` then shares its
+    buffers, like all tensors.
+
+    Args:
+        model: the one that `params` were made from, or one like it, whose parameters may all be on ``meta``. It is not
+            changed, and may already have modules of this package.
+        params: the parameters, or a worker's handle of them.
+        whole: names of embeddings to keep and look up whole, like dense layers: for a model that computes with their
+            `weight`. One whose weight another kind of layer shares is always kept.
+
+    Raises:
+        InvalidArgumentError: the model does not fit the parameters, or has a part that cannot be copied.
+
+    Threads:
+        Give each thread a replica of its own.
+
+    Example:
+        >>> import torch, gradquorum as gq, gradquorum.torch as gqt
+        >>> model = torch.nn.Sequential(torch.nn.Embedding(1000, 2), torch.nn.Linear(2, 1))
+        >>> group, params = gqt.make_parameters(model, gq.optim.Adagrad(0.05))
+        >>> replica = gqt.make_replica(model, params)
+        >>> replica(torch.tensor([7, 3])).sum().backward()
+        >>> gqt.apply_grad(group, replica, local_step=0)
+        ApplyReceipt(ACCEPTED, step=0, num_accumulated=1)
+        >>> _ = params.update(1)
+        >>> gqt.load_parameters(model, params)
+        >>> torch.equal(model(torch.tensor([7])), replica(torch.tensor([7])))
+        True
+    """
+    check_model(model)
+    if _find_dense(model) is not None:
+        raise InvalidArgumentError("model: expected an ordinary model, got a replica; copy that with copy.deepcopy")
+    for name, buffer in model.named_buffers():
+        if buffer.is_meta:
+            raise InvalidArgumentError(f"model: {name}: expected a buffer with values, got one on the meta device")
+    named = {name: one for name, one in model.named_parameters() if not isinstance(one, TableWeight)}
+    members = match_members(named, params)
+    tables = find_tables(model).keys() - _weights_of(model, whole)
+    dense, weights = DenseLayers(params), dict[str, MemberWeight]()
+    for name, member in members.items():
+        one = named[name]
+        if id(one) in tables:
+            weights[name] = TableWeight(params, member, one.requires_grad)
+        else:
+            weights[name] = DenseWeight(dense, member, one, one.requires_grad)
+    replica: M = copy_with(model, weights)
+    setattr(replica, _ATTRIBUTE, dense)
+    for module in replica.modules():
+        if any(isinstance(one, DenseWeight) for one in module.parameters()):
+            module.register_load_state_dict_pre_hook(_check_state)
+            if type(module) not in _ONE_READ and type(module).forward is not torch.nn.Module.forward:
+                module.forward = HeldForward(dense, module)
+    return replica
+
+
+def _check_state(module: Any, state: Mapping[str, Any], prefix: str, *_: Any) -> None:
+    """Refuse a `load_state_dict` that would change a dense weight, before it has loaded any of the module."""
+    for name, weight in module.named_parameters(remove_duplicate=False):
+        values = state.get(prefix + name)
+        if isinstance(weight, DenseWeight) and isinstance(values, torch.Tensor) and not has_values(weight, values):
+            raise lost_write(weight.member)
+
+
+def _weights_of(model: Any, whole: Any) -> set[int]:
+    """Return the `id` of the weight of each named embedding."""
+    known = {path: one for path, one in model.named_modules(remove_duplicate=False) if isinstance(one, EMBEDDINGS)}
+    paths = list(whole) if isinstance(whole, Iterable) and not isinstance(whole, str) else None
+    if paths is None or not all(isinstance(path, str) and path in known for path in paths):
+        raise InvalidArgumentError(f"whole: expected a list of embeddings among {list(known)}, got {whole!r}")
+    return {id(known[path].weight) for path in paths}
+
+
+@contextlib.contextmanager
+def fetch(replica: torch.nn.Module, ids: Mapping[Any, Any] | Iterable[tuple[Any, Any]] = ()) -> Iterator[None]:
+    """Get the rows of several embeddings and all dense parameters in one lookup, for the calls in a ``with`` block.
+
+    Without it, each call of an embedding is a lookup, and the dense parameters are another. A call that needs other
+    rows than these still looks them up. Enter the block after the step has begun; `apply_grad` ends its effect.
+
+    In the `loss_of` of a `WorkerPool` on Ray it gets the rows of the tables that are on the shards. On an ordinary
+    model, as in a pool on one machine, it does nothing.
+
+    Args:
+        replica: from `make_replica`, or the model of a pool.
+        ids: for embeddings of the replica the ids that they will be called with, of any shape: a mapping, or pairs, in
+            which a module may come several times.
+
+    Raises:
+        InvalidArgumentError: an argument is invalid. Other errors are those of `Parameters.lookup`.
+
+    Example:
+        >>> import torch, gradquorum as gq, gradquorum.torch as gqt
+        >>> model = torch.nn.ModuleList(torch.nn.Embedding(1000, 2) for _ in range(8))
+        >>> group, params = gqt.make_parameters(model, gq.optim.Adagrad(0.05))
+        >>> replica, ids = gqt.make_replica(model, params), torch.randint(1000, (8, 32))
+        >>> with gqt.fetch(replica, zip(replica, ids)):
+        ...     total = sum(table(column) for table, column in zip(replica, ids))
+    """
+    check_model(replica)
+    dense = _find_dense(replica)
+    weights = [cast(TableWeight, one) for one in replica.parameters() if TableWeight in type(one).__mro__]
+    params = dense.params if dense is not None else weights[0].params if weights else None
+    weights = [weight for weight in weights if weight.params is params]
+    wanted = _check_ids(ids, weights, is_replica=dense is not None)
+    groups = {member: get_engine().group_ids(given) for member, given in wanted.items()}
+    asked = dict.fromkeys(dense.weights if dense else ()) | {member: one.distinct for member, one in groups.items()}
+    if params is None or not asked:
+        yield
+        return
+    with weights[0].current() if weights else contextlib.nullcontext():
+        rows = params.lookup(asked)
+    try:
+        if dense is not None:
+            dense.refresh(rows)
+            dense.is_held = True
+        for weight in weights:
+            if (member := weight.member) in wanted:
+                weight.fetched = Fetched(wanted[member], groups[member], rows[member])
+        yield
+    finally:
+        if dense is not None:
+            dense.is_held = False
+        _forget_fetched(weights)
+
+
+def _check_ids(ids: Any, weights: list[TableWeight], *, is_replica: bool) -> dict[str, NDArray[np.int64]]:
+    """Check the ids given to `fetch`, and return them by member. Only a replica may not name ordinary embeddings."""
+    if isinstance(ids, torch.Tensor) or not isinstance(ids, Iterable):
+        raise InvalidArgumentError(f"ids: expected a mapping of embeddings to ids, or pairs, got {type(ids).__name__}")
+    own = {id(weight): weight for weight in weights}
+    parts: dict[str, list[Any]] = {}
+    for pair in ids.items() if isinstance(ids, Mapping) else ids:
+        module, given = pair if isinstance(pair, tuple | list) and len(pair) == 2 else (pair, None)
+        is_embedding = isinstance(module, (AbstractEmbedding, *EMBEDDINGS))
+        weight = own.get(id(module.weight)) if is_embedding else None
+        if weight is None and is_embedding and not is_replica:
+            continue
+        if weight is None:
+            raise InvalidArgumentError(
+                f"ids: expected pairs of ids with embeddings that this model looks up by row, got {module!r}"
+            )
+        parts.setdefault(weight.member, []).append(weight.check_ids(given).ravel())
+    return {member: np.concatenate(each) for member, each in parts.items()}
+
+
+@contextlib.contextmanager
+def offered_gradients(model: Any) -> Iterator[dict[str, Any]]:
+    """Yield a model's gradients for `apply_grad`. Once they are offered, a replica's step is over.
+
+    Raises:
+        InvalidArgumentError: some values of the model are in `Parameters`, but one that has a gradient is not.
+    """
+    named = dict(model.named_parameters())
+    weights = [one for one in named.values() if _is_in_parameters(one)]
+    dense = _find_dense(model)
+    if dense is None and not weights:
+        yield named
+        return
+    grads: dict[str, Any] = {}
+    with unguarded():
+        for name, parameter in named.items():
+            member = parameter.member if _is_in_parameters(parameter) else None
+            grad = parameter.grad if parameter.requires_grad else None
+            if grad is None:
+                grads.setdefault(member or name, None)
+            elif member is None:
+                raise InvalidArgumentError(
+                    f"{name}: expected a gradient of values that are in Parameters, got one of an ordinary parameter; "
+                    "use make_replica, and give the replica no new parameters"
+                )
+            else:
+                other = grads.get(member)  # of another module for the same table
+                grads[member] = (grad if grad.ndim else grad[None]) if other is None else other + grad
+    yield grads
+    if dense is not None:
+        dense.end_step()
+        _forget_fetched([one for one in weights if type(one) is TableWeight])
+
+
+def _is_in_parameters(parameter: Any) -> bool:
+    return issubclass(type(parameter), (TableWeight, DenseWeight))  # `isinstance` is slow for parameters
+
+
+def _find_dense(model: Any) -> DenseLayers | None:
+    """Return the dense layers of a replica, which may be inside wrappers such as that of `torch.compile`."""
+    return next((vars(module)[_ATTRIBUTE] for module in model.modules() if _ATTRIBUTE in vars(module)), None)
+
+
+def _forget_fetched(weights: list[TableWeight]) -> None:
+    for weight in weights:
+        weight.fetched = None

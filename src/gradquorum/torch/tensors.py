@@ -1,0 +1,86 @@
+"""Plain tensors: their dtypes, conversions from arrays, and checks of arguments."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from gradquorum.core.dtypes import is_bfloat16
+from gradquorum.core.errors import InvalidArgumentError
+
+DTYPES = {np.dtype("float32"): torch.float32, np.dtype("float64"): torch.float64}
+"""PyTorch's name for each dtype that a table can have."""
+
+
+COVERED_DTYPES = (torch.float32, torch.float64)
+"""The dtypes that the kernels cover."""
+
+
+Form = tuple[tuple[int, ...], torch.dtype]
+"""Shape and dtype of a parameter's gradients."""
+
+
+def as_tensor(array: NDArray[Any]) -> torch.Tensor:
+    """Return a tensor that shares an array's memory."""
+    if is_bfloat16(array.dtype):
+        return torch.from_numpy(array.view(np.int16)).view(torch.bfloat16)
+    return torch.from_numpy(array)
+
+
+def as_sparse(ids: NDArray[np.int64], rows: torch.Tensor, shape: tuple[int, ...]) -> torch.Tensor:
+    """Return ascending, distinct ids and their rows as a sparse tensor on the same memory."""
+    indices = torch.from_numpy(ids[None])
+    return torch.sparse_coo_tensor(indices, rows, shape, device="cpu", is_coalesced=True, check_invariants=False)
+
+
+def like_parameter(grad: torch.Tensor, parameter: torch.Tensor) -> torch.Tensor:
+    """Return a gradient on its parameter's device and, if dense, with its strides: fused optimizers need both."""
+    if grad.layout is not torch.strided or grad.stride() == parameter.stride():
+        return grad.to(parameter.device)
+    return torch.empty_like(parameter, dtype=grad.dtype, requires_grad=False).copy_(grad)
+
+
+def gradient_dtype(parameter: torch.Tensor) -> torch.dtype:
+    """Return the dtype of a parameter's `.grad`: its `grad_dtype` if it has one, else its own."""
+    return getattr(parameter, "grad_dtype", None) or parameter.dtype
+
+
+def form_of(parameter: torch.Tensor) -> Form:
+    """Return the shape and dtype of a parameter's gradients."""
+    return tuple(parameter.shape), gradient_dtype(parameter)
+
+
+def check_parameters(params: object) -> list[torch.Tensor]:
+    """Return the parameters as a list, after checking that each can have a gradient."""
+    if isinstance(params, (torch.Tensor, Mapping)) or not isinstance(params, Iterable):
+        raise InvalidArgumentError(f"params: expected an iterable of parameters, got {type(params).__name__}")
+    parameters = list(params)
+    for i, parameter in enumerate(parameters):
+        if not isinstance(parameter, torch.Tensor):
+            raise InvalidArgumentError(f"params[{i}]: expected a parameter, got {type(parameter).__name__}")
+        if torch.nn.parameter.is_lazy(parameter):
+            raise InvalidArgumentError(
+                f"params[{i}]: expected a parameter with a shape, got one of a lazy module that has none yet; run the "
+                "model once first"
+            )
+        if not parameter.is_leaf:
+            raise InvalidArgumentError(
+                f"params[{i}]: expected a leaf, which has a .grad, got the result of an operation"
+            )
+    if not parameters:
+        raise InvalidArgumentError("params: expected one parameter or more, got none")
+    if len({id(parameter) for parameter in parameters}) < len(parameters):
+        raise InvalidArgumentError("params: expected each parameter once, got one twice")
+    return parameters
+
+
+def check_order(norm_type: float | str) -> float:
+    """Return the order of a norm to which the zeros that a sparse gradient leaves out add nothing."""
+    order = 2.0 if norm_type == "fro" else float(norm_type)
+    if not order > 0:
+        raise InvalidArgumentError(f"norm_type: expected a number above 0 for sparse gradients, got {norm_type!r}")
+    return order

@@ -1,0 +1,1 @@
+"""The tensor subclasses. ``docs/internals.md`` has a table of them."""

@@ -1,0 +1,135 @@
+"""What the weights of tables and of dense layers share: a base class, and telling reads from writes."""
+
+from __future__ import annotations
+
+import copy
+import functools
+from collections.abc import Callable, Iterable
+from typing import Any, Self
+
+import torch
+
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.torch import _compat
+from gradquorum.torch._compat import unguarded
+
+NEED_NO_NUMBERS = frozenset(
+    {"size", "dim", "ndimension", "numel", "nelement", "element_size", "__len__", "__dir__", "get_device"}
+    | {"is_floating_point", "is_complex", "is_signed", "is_contiguous", "is_shared", "is_inference"}
+    | {"requires_grad_", "retain_grad", "register_hook", "register_post_accumulate_grad_hook", "grad", "backward"}
+    | {"new_empty", "new_zeros", "new_ones", "new_full", "new_tensor", "new", "_has_compatible_shallow_copy_type"}
+    | {"empty_like", "zeros_like", "ones_like", "full_like", "rand_like", "randn_like", "result_type", "attribute"}
+)
+"""Names, as `name_of` gives them."""
+_GRAD: Any = torch.Tensor.grad
+_VIEWS = frozenset({"data", "T", "mT", "H", "mH", "real", "imag"})
+
+_State = tuple[dict[str, Any], list[Any], list[Any]]
+"""What a user has attached to a parameter: attributes, and hooks before and after its gradient is accumulated."""
+
+
+@functools.lru_cache(4096)
+def name_of(function: Any) -> str:
+    """Return the name of what `__torch_function__` was given.
+
+    That of a view such as ``.data`` is its own, and ``"data="`` sets it. Any other attribute is ``"attribute"``.
+    """
+    name: str = getattr(function, "__name__", "")
+    if name not in ("__get__", "__set__", "__delete__"):
+        return name.partition(".")[0]  # as in "mul_.Tensor"
+    attribute = getattr(function.__self__, "__name__", "")
+    return "attribute" if attribute not in _VIEWS else attribute if name == "__get__" else f"{attribute}="
+
+
+def written_by(name: str, args: Any, kwargs: dict[str, Any]) -> Any:
+    """Return the tensor or tensors that a call changes in place, or None."""
+    is_in_place = name in ("__setitem__", "data=") or (name[-1:] == "_" and name[-2:] != "__")
+    if is_in_place or kwargs.get("inplace"):
+        return args[0] if args else next(iter(kwargs.values()))
+    if name in ("embedding", "embedding_bag") and kwargs.get("max_norm") is not None:
+        return args[1]
+    return kwargs.get("out")
+
+
+def find(kind: type, arguments: Iterable[Any]) -> list[Any]:
+    """Return the arguments of a type, including those in lists."""
+    found = []
+    for one in arguments:
+        if kind in type(one).__mro__:  # `isinstance` is slow for parameters
+            found.append(one)
+        elif isinstance(one, (list, tuple)):
+            found += find(kind, one)
+    return found
+
+
+def lost_write(member: str) -> InvalidArgumentError:
+    """Return the error for a change of a replica's parameter."""
+    return InvalidArgumentError(
+        f"{member}: expected a replica's parameter only to be read, got a write, which would be lost: its values are "
+        "in Parameters. Change them in the chief with Parameters.assign or load, or train the model itself with "
+        "gq.torch.WorkerPool"
+    )
+
+
+def not_compiled(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Keep `torch.compile` out of a function, like `torch.compiler.disable`, but without importing the compiler."""
+
+    @functools.wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        return (torch.compiler.disable(function) if torch.compiler.is_compiling() else function)(*args, **kwargs)
+
+    return call
+
+
+class MemberWeight(torch.nn.Parameter):
+    """Base of the parameters that stand for a member of `Parameters`.
+
+    Unlike PyTorch's, they keep their hooks in a copy or a pickle: that is how a replica gets to its worker.
+    """
+
+    OWN_ATTRIBUTES: tuple[str, ...]
+    member: str
+
+    @property
+    def grad(self) -> Any:
+        """The gradient. Each step asks for it several times, and this way is faster than `__torch_function__`."""
+        with unguarded():
+            return _GRAD.__get__(self)
+
+    @grad.setter
+    def grad(self, grad: Any) -> None:
+        with unguarded():
+            _GRAD.__set__(self, grad)
+
+    def _arguments(self, memo: Any) -> tuple[Any, ...]:
+        """Return the arguments that make another one: for `deepcopy` with its memo, else for `pickle`."""
+        raise NotImplementedError
+
+    def adopt(self, parameter: Any, memo: Any) -> None:
+        """Take over the attributes and hooks of a parameter, as a part of the `deepcopy` with this memo."""
+        self.__setstate__(copy.deepcopy(_state_of(parameter), memo))
+
+    def __setstate__(self, state: _State) -> None:
+        attributes, hooks, later_hooks = state
+        self.__dict__.update(attributes)
+        requires_grad, self.requires_grad = self.requires_grad, True  # as hooks need
+        for hook in hooks:
+            self.register_hook(hook)
+        for hook in later_hooks:
+            self.register_post_accumulate_grad_hook(hook)
+        self.requires_grad = requires_grad
+
+    def __reduce_ex__(self, protocol: Any) -> tuple[object, ...]:
+        return type(self), self._arguments(None), _state_of(self)
+
+    def __deepcopy__(self, memo: Any) -> Self:
+        other = memo[id(self)] = type(self)(*self._arguments(memo))
+        other.adopt(self, memo)
+        return other
+
+
+def _state_of(parameter: Any) -> _State:
+    own = getattr(parameter, "OWN_ATTRIBUTES", ())
+    hooks, later_hooks = _compat.gradient_hooks(parameter)
+    attributes = {name: value for name, value in vars(parameter).items() if name not in own}
+    return attributes, list(hooks.values()), list(later_hooks.values())

@@ -1,0 +1,108 @@
+"""The weight of a keyed embedding that holds its own table."""
+
+from __future__ import annotations
+
+import copy
+import functools
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.tables.keyed import KeyedRows
+from gradquorum.tables.settings import TableSpec, check_rows
+from gradquorum.torch.tensors import DTYPES
+from gradquorum.torch.weights.gradients import USE_OURS
+from gradquorum.torch.weights.module_table import ModuleTable
+from gradquorum.torch.weights.table import AbstractTableWeight, empty_like_table
+
+
+class KeyedWeight(AbstractTableWeight):
+    """An empty tensor `[0, dim]` that stands for a keyed table in `parameters()`. Its `.grad` is a `KeyedGradient`.
+
+    Attributes:
+        own: the table.
+    """
+
+    OWN_ATTRIBUTES = "own", "fetched"
+
+    own: ModuleTable
+    member = "keyed table"
+
+    def __new__(cls, own: ModuleTable, requires_grad: bool = True, dtype: Any = None) -> KeyedWeight:
+        """Make the weight of a table. Its `dtype` may be one that no table has, as after `Module.half`."""
+        _watch_pytorchs_optimizers()
+        self: KeyedWeight = super().__new__(cls, empty_like_table(own.table.layout.spec).to(dtype), requires_grad)
+        self.own = own
+        return self
+
+    @property
+    def table(self) -> TableSpec:
+        """Its shape and dtype."""
+        return self.own.table.layout.spec
+
+    def read_rows(self, ids: NDArray[np.int64], draws_missing: bool) -> NDArray[Any]:
+        return self.own.table.lookup(ids, draws_missing)
+
+    def num_rows(self) -> int:
+        return len(self.own.table)
+
+    def export_rows(self, since: int | None) -> KeyedRows:
+        return self.own.table.export_rows(since)
+
+    def assign(self, ids: Any, rows: Any) -> None:
+        ids, (shape, dtype) = self.check_ids(ids), self.table
+        self.own.table.assign(ids, check_rows("assign: rows", ids.shape + shape[1:], dtype, rows))
+
+    def _convert_to(self, other: AbstractTableWeight) -> bool:
+        if not isinstance(other, KeyedWeight) or other.own is not self.own:
+            return False
+        for dtype, torchs in DTYPES.items():
+            if other.dtype is torchs and dtype != self.table.dtype:
+                self.own.replace(self.own.copy(dtype))
+        return True
+
+    def _refusal(self, name: str, is_write: bool) -> InvalidArgumentError:
+        return InvalidArgumentError(
+            f"{name}: expected a tensor with numbers, got the weight of a keyed table; read rows by calling its module "
+            f"or with export_rows, set them with init= or assign, and {USE_OURS}"
+        )
+
+    def reduce_for_worker(self) -> tuple[object, ...]:
+        """Return how a worker on this machine gets one that reads this table, and has no hooks."""
+        attributes = {name: value for name, value in vars(self).items() if name not in self.OWN_ATTRIBUTES}
+        return _reading, (self.table, self.own.table.handle, self.requires_grad, self.dtype), (attributes, [], [])
+
+    def _arguments(self, memo: Any) -> tuple[Any, ...]:
+        return self.own if memo is None else copy.deepcopy(self.own, memo), self.requires_grad, self.dtype
+
+    def __repr__(self) -> str:
+        return f"<weight of a keyed table with rows of {self.table.shape[1]}>"
+
+
+def _reading(spec: TableSpec, handle: Any, requires_grad: bool, dtype: Any) -> KeyedWeight:
+    return KeyedWeight(ModuleTable.reading(spec, handle), requires_grad, dtype)
+
+
+def check_optimizer(optimizer: Any, *_: Any) -> None:
+    """Refuse an optimizer of PyTorch that is to train a keyed table."""
+    if type(optimizer).__module__.startswith("torch.optim.") and any(
+        type(one) is KeyedWeight and one.requires_grad for group in optimizer.param_groups for one in group["params"]
+    ):
+        raise InvalidArgumentError(
+            f"optimizer: expected one that knows keyed tables, got torch.optim.{type(optimizer).__name__}; {USE_OURS}. "
+            "Nothing has changed"
+        )
+
+
+@functools.cache
+def _watch_pytorchs_optimizers() -> None:
+    """Left to themselves, they would fail in the middle of a step, and advise each other."""
+    register_optimizer_step_pre_hook(check_optimizer)
+
+
+def is_keyed(parameter: Any) -> bool:
+    """Tell whether a parameter stands for a keyed table, wherever that is."""
+    return issubclass(type(parameter), AbstractTableWeight) and bool(parameter.table.is_keyed)

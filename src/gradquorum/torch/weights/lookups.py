@@ -1,0 +1,78 @@
+"""What `Embedding` and `EmbeddingBag` compute, for a weight whose table is elsewhere."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch.nn.functional import embedding_bag
+
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.inputs.arrays import as_index_vector
+from gradquorum.torch.bags import Bags, sum_bags
+from gradquorum.torch.weights.table import AbstractTableWeight
+
+
+def embed(weight: AbstractTableWeight, input: Any, padding_idx: int | None, is_training: bool = True) -> Any:
+    """Do what `Embedding` does."""
+    given = weight.check_ids(input)
+    groups, rows = weight.look_up(given, padding_idx, draws_missing=is_training)
+    picks = Bags(groups.places, None)
+    return sum_bags(rows, picks, picks.transposed(groups), given.shape).to(weight.device, weight.dtype)
+
+
+def embed_bags(
+    weight: AbstractTableWeight,
+    input: Any,
+    offsets: Any,
+    factors: Any,
+    mode: str,
+    include_last_offset: bool,
+    padding_idx: int | None,
+    is_training: bool = True,
+) -> Any:
+    """Do what `EmbeddingBag` does."""
+    given = weight.check_ids(input)
+    bounds = _check_bounds(weight.member, given, offsets, include_last_offset)
+    if factors is not None:
+        if mode != "sum" or factors.shape != given.shape:
+            raise InvalidArgumentError(
+                f"{weight.member}: per_sample_weights: expected mode='sum' and the ids' shape {list(given.shape)}, "
+                f"got mode={mode!r} and {list(factors.shape)}"
+            )
+        factors = factors.reshape(-1).cpu()
+    groups, rows = weight.look_up(given, padding_idx, draws_missing=is_training)
+    padding = groups.place_of(padding_idx)
+    if mode == "max" or (factors is not None and factors.requires_grad):  # no product with a constant matrix
+        places, starts = torch.from_numpy(groups.places), torch.from_numpy(bounds[:-1])
+        pooled = embedding_bag(places, rows, starts, mode=mode, per_sample_weights=factors, padding_idx=padding)
+    else:
+        bags = Bags(groups.places, bounds, None if factors is None else factors.to(rows.dtype).numpy().copy())
+        kept = bags.without(padding)  # the weight drops the padding's gradient
+        pooled = sum_bags(rows, kept, bags.transposed(groups))
+        if mode == "mean":
+            pooled = pooled / kept.divisors(pooled)
+    return pooled.to(weight.device, weight.dtype)
+
+
+def _check_bounds(member: str, given: NDArray[np.int64], offsets: Any, include_last_offset: bool) -> NDArray[np.int64]:
+    """Return where each bag begins among the flattened ids, and where the last one ends."""
+    if given.ndim == 2 and offsets is None:
+        return np.arange(len(given) + 1) * int(given.shape[1])
+    bounds = None if offsets is None else as_index_vector(offsets)
+    if given.ndim != 1 or bounds is None or bounds.ndim != 1:
+        raise InvalidArgumentError(
+            f"{member}: expected ids [bags, size] without offsets, or ids [n] with offsets [bags], got "
+            f"ids {list(given.shape)} and offsets {None if bounds is None else list(bounds.shape)}"
+        )
+    got = bounds
+    if not include_last_offset:
+        bounds = np.append(bounds, len(given))
+    if not len(bounds) or bounds[0] != 0 or bounds[-1] != len(given) or (bounds[1:] < bounds[:-1]).any():
+        raise InvalidArgumentError(
+            f"{member}: offsets: expected them to ascend from 0 to "
+            f"{'exactly' if include_last_offset else 'at most'} {len(given)}, the number of ids, got {got}"
+        )
+    return bounds

@@ -1,0 +1,153 @@
+"""A keyed table that belongs to a module, and its optimizer's state, as plain tensors by ascending id."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from msgspec import structs
+
+from gradquorum.core.engine import get_engine
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.system.memfd import MemoryHandle
+from gradquorum.tables.initializers import DISTRIBUTIONS
+from gradquorum.tables.keyed import KeyedRows, KeyedTable
+from gradquorum.tables.optimizers import RowOptimizer
+from gradquorum.tables.settings import Keying, TableSpec
+from gradquorum.tables.table import Part, TableLayout
+
+STATE_KEYS = "ids", "weight", "last", "pending_ids", "pending_counts", "pending_last", "clock", "seed", "init"
+"""Of a module's `state_dict`. ``init`` has the number of the distribution, and its two arguments."""
+_KINDS: list[Any] = [kind and kind.__name__ for kind in DISTRIBUTIONS]
+
+
+class ModuleTable:
+    """Holds a table, which a load or a change of dtype replaces as a whole.
+
+    An optimizer's state for it is a dict like PyTorch's, with ``ids`` beside the columns. Before a step the table
+    *borrows* that state: the columns move in beside the rows, and leave empty tensors in the dict. They are given back
+    before anything else could lose them. So module and optimizer load in either order, and a new optimizer starts anew.
+    """
+
+    def __init__(self, table: KeyedTable) -> None:
+        self.table = table
+        self._state_owner: dict[str, Any] = {}
+
+    @classmethod
+    def of(cls, spec: TableSpec, keying: Keying, clock: int = 0, parts: Iterable[Part] = ()) -> ModuleTable:
+        """Make one with the ids of some parts."""
+        table = KeyedTable(TableLayout(spec, keying=keying), get_engine())
+        table.clear(keying, clock)
+        for part in parts:
+            table.restore(part)
+        return cls(table)
+
+    @classmethod
+    def reading(cls, spec: TableSpec, handle: MemoryHandle) -> ModuleTable:
+        """Make one that reads the table of another process."""
+        return cls(KeyedTable(TableLayout(spec), get_engine(), handle))
+
+    def fill(self, found: KeyedRows) -> None:
+        """Replace the table by the rows of another."""
+        part = {"ids": found.ids, "rows": found.rows, "last": found.last}
+        self.replace(self.of(self.table.layout.spec, self.table.keying, found.clock, [part]))
+
+    def copy(self, dtype: Any = None) -> ModuleTable:
+        """Return a copy without the optimizer's state."""
+        table, spec = self.table, self.table.layout.spec
+        return self.of(spec._replace(dtype=dtype or spec.dtype), table.keying, table.clock, table.parts(1 << 14))
+
+    def replace(self, other: ModuleTable) -> None:
+        """Take the table of another. The optimizer keeps its state, as when an ordinary parameter is loaded."""
+        self._detach_optimizer_state()
+        self.table, self._state_owner = other.table, other._state_owner
+
+    def __deepcopy__(self, memo: Any) -> ModuleTable:
+        return self.copy()
+
+    def __reduce__(self) -> tuple[object, ...]:
+        table = self.table
+        return self.of, (table.layout.spec, table.keying, table.clock, [self._rows(), table.export_pending()])
+
+    # The optimizer's state
+
+    def attach_optimizer_state(self, state: dict[str, Any], rule: RowOptimizer) -> None:
+        """Move an optimizer's state in, unless it is here. The state of ids without a row is dropped."""
+        if state is self._state_owner or not (rule.state_names or self._state_names):
+            return
+        self._detach_optimizer_state()
+        self.table.reset_state(rule)
+        if "ids" in state:
+            self.table.restore_state({name: state[name].cpu().numpy() for name in ("ids", *rule.state_names)})
+            state.update({name: state[name][:0].clone() for name in rule.state_names})
+            del state["ids"]
+        self.set_state_owner(state)
+
+    def set_state_owner(self, state: dict[str, Any]) -> None:
+        """Note whose state the table has."""
+        self._state_owner = state
+
+    def whole_state(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Return an optimizer's state with copies of what the table has borrowed."""
+        rule = self.table.layout.optimizer
+        if state is not self._state_owner or not state or rule is None:
+            return state
+        columns = {name: torch.from_numpy(array) for name, array in self.table.export_state().items()}
+        return state | columns | {name: columns[name][:, 0] for name in rule.state_names if rule.is_rowwise}
+
+    def _detach_optimizer_state(self) -> None:
+        self._state_owner.update(self.whole_state(self._state_owner))
+        self._state_owner = {}
+
+    @property
+    def _state_names(self) -> list[str]:
+        return list(self.table.layout.widths)[1:]
+
+    # The module's state
+
+    def _rows(self) -> Part:
+        found = self.table.export_rows(None)
+        return {"ids": found.ids, "rows": found.rows, "last": found.last}
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return copies of all that decides what the table does from now on, apart from the optimizer's state."""
+        keying, pending = self.table.keying, self.table.export_pending()
+        numbers = self.table.clock, keying.seed, (_KINDS.index(keying.distribution), *keying.arguments)
+        arrays = *self._rows().values(), pending["ids"], pending["counts"], pending["last"], *map(np.array, numbers)
+        return dict(zip(STATE_KEYS, map(torch.from_numpy, arrays), strict=True))
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Replace the table. `admit_after` and `evict_after` stay, like a learning rate.
+
+        Raises:
+            InvalidArgumentError: the state is not of such a table. Nothing has changed.
+        """
+        spec = self.table.layout.spec
+        ids, rows, last, pending_ids, counts, pending_last, clock, seed, init = _checked(state, spec)
+        drawing = {"distribution": _KINDS[int(init[0])], "arguments": tuple(init[1:].tolist()), "seed": int(seed)}
+        parts = {"ids": ids, "rows": rows, "last": last}, {"ids": pending_ids, "counts": counts, "last": pending_last}
+        self.replace(self.of(spec, structs.replace(self.table.keying, **drawing), int(clock), parts))
+
+
+def _checked(state: Mapping[str, Any], spec: TableSpec) -> list[Any]:
+    """Return the arrays of a module's state, in the order of `STATE_KEYS`."""
+    arrays = {}
+    for key in STATE_KEYS:
+        tensor, is_float = state[key], key in ("weight", "init")
+        if not isinstance(tensor, torch.Tensor) or not (is_float or tensor.dtype is torch.int64):
+            got = getattr(tensor, "dtype", type(tensor).__name__)
+            raise InvalidArgumentError(f"{key}: expected a tensor of {'floats' if is_float else 'int64'}, got {got}")
+        arrays[key] = (tensor.float() if tensor.dtype is torch.bfloat16 else tensor).detach().cpu().numpy()
+    rows, pending = (arrays["ids"].size,), (arrays["pending_ids"].size,)
+    shapes = rows, rows + spec.shape[1:], rows, pending, pending, pending, (), (), (3,)
+    for (key, array), shape in zip(arrays.items(), shapes, strict=True):
+        if array.shape != shape:
+            raise InvalidArgumentError(f"{key}: expected the shape {list(shape)}, got {list(array.shape)}")
+    ids = np.sort(np.concatenate([arrays["ids"], arrays["pending_ids"]]), kind="stable")
+    if len(repeated := ids[1:][ids[1:] == ids[:-1]]):
+        raise InvalidArgumentError(f"ids: expected each id once, got {repeated[0]} twice")
+    if (arrays["pending_counts"] < 1).any() or arrays["init"][0] not in range(len(_KINDS)):
+        raise InvalidArgumentError("pending_counts, init: expected those that state_dict gave, got damaged ones")
+    return list(arrays.values())

@@ -1,0 +1,225 @@
+"""The weight of an embedding whose table a pool has moved to the shards, and its gradient there.
+
+The embedding itself stays as it is, with its class and its hooks: the weight answers PyTorch's two lookup functions.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any, NoReturn, Protocol, Self
+
+import torch
+from torch.nn import functional
+
+from gradquorum.api.parameters import Parameters
+from gradquorum.core.errors import ClosedError, DeadlineExceededError, InvalidArgumentError, UnavailableError
+from gradquorum.torch import _compat
+from gradquorum.torch._compat import unguarded
+from gradquorum.torch.tensors import check_order
+from gradquorum.torch.weights.base import NEED_NO_NUMBERS, find, name_of
+from gradquorum.torch.weights.lookups import embed, embed_bags
+from gradquorum.torch.weights.table import CONVERSIONS, TableWeight
+
+_HOOKS = frozenset({"register_hook", "register_post_accumulate_grad_hook"})
+_OWN_GRAD: Any = TableWeight.grad
+
+
+class _Round(Protocol):
+    """What the chief's weights need of their `TableRound`."""
+
+    pending: dict[str, ShardedGradient]
+
+    def norm(self, name: str, order: float) -> float: ...
+    def make_steps(self) -> None: ...
+    def fetch_gradients(self) -> None: ...
+
+
+class ShardedWeight(TableWeight):
+    """Looks rows up for `torch.nn.Embedding` and `EmbeddingBag`, and refuses all else that needs its numbers.
+
+    Attributes:
+        table_round: in the chief, what knows the gradient that the workers have sent to the shards.
+        passes_for_meta: whether a `state_dict` may have a tensor on ``meta`` for it.
+    """
+
+    OWN_ATTRIBUTES = (*TableWeight.OWN_ATTRIBUTES, "table_round", "passes_for_meta")
+
+    table_round: _Round | None = None
+    passes_for_meta = False
+
+    @property
+    def grad(self) -> Any:
+        """A `ShardedGradient`, unless this process has computed a part of the gradient, or fetched it."""
+        if self.table_round is not None and self.member in self.table_round.pending:
+            if _OWN_GRAD.fget(self) is None:
+                return self.table_round.pending[self.member]
+            self.table_round.fetch_gradients()
+        return _OWN_GRAD.fget(self)
+
+    @grad.setter
+    def grad(self, grad: Any) -> None:
+        if self.table_round is not None and self.member in self.table_round.pending:
+            if grad is self.table_round.pending[self.member]:
+                return
+            del self.table_round.pending[self.member]
+        _OWN_GRAD.fset(self, grad)
+
+    @contextlib.contextmanager
+    def current(self) -> Iterator[Parameters]:
+        """Yield `params`, after all the steps that optimizers have asked for."""
+        if self.table_round is not None:
+            self.table_round.make_steps()
+        with reporting_deaths():
+            yield self.params
+
+    def check_may_be_left_out(self, what: str) -> None:
+        self.refuse(what)
+
+    @classmethod
+    def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        name, kwargs = name_of(function), kwargs or {}
+        if function in (functional.embedding, functional.embedding_bag) and isinstance(args[1], cls):
+            return args[1].embed(function, args[0], kwargs)
+        if name in NEED_NO_NUMBERS - _HOOKS or name in ("__format__", "share_memory_"):
+            return super().__torch_function__(function, types, args, kwargs)
+        weight = find(cls, (*args, *kwargs.values()))[0]
+        if name in CONVERSIONS:
+            result = super().__torch_function__(function, types, args, kwargs)
+            if result is weight or not isinstance(result, TableWeight):
+                return result
+        elif name == "data=" and args[0] is args[1]:  # as in `Module.to`
+            return None
+        elif name == "detach" and weight.passes_for_meta:
+            return torch.empty(weight.shape, dtype=weight.dtype, device="meta")
+        elif name == "copy_" and weight.passes_for_meta and args[1].is_meta:
+            return weight
+        elif name in _HOOKS:
+            raise hooks_refused(weight.member)
+        return weight.refuse(name)
+
+    def embed(self, function: Any, ids: Any, options: dict[str, Any]) -> Any:
+        """Answer `functional.embedding` or `functional.embedding_bag`, which pass all options by name."""
+        if options["max_norm"] is not None or options["scale_grad_by_freq"]:
+            raise options_refused(self.member)
+        padding_idx = options["padding_idx"]
+        if padding_idx is not None and padding_idx < 0:
+            padding_idx += self.table.shape[0]
+        if function is functional.embedding:
+            return embed(self, ids, padding_idx)
+        names = "offsets", "per_sample_weights", "mode", "include_last_offset"
+        offsets, factors, mode, include_last_offset = (options[name] for name in names)
+        return embed_bags(self, ids, offsets, factors, mode, include_last_offset, padding_idx)
+
+    def refuse(self, what: str) -> NoReturn:
+        """Raise the error for a use of its numbers."""
+        cure = (
+            "call its module with ids in loss_of, or make it with sparse=False, so that it stays in the chief"
+            if self.table_round is None
+            else "read, change, save or load it in a block of `with pool.gathered():`"
+        )
+        raise InvalidArgumentError(
+            f"{what}: expected a tensor with numbers, got {self.member!r}, whose table is on the shards; {cure}"
+        )
+
+    def reduce_for_worker(self) -> tuple[object, ...]:
+        """Return how a worker rebuilds it. Other copies are refused: they would pass for snapshots."""
+        return super().__reduce_ex__(5)
+
+    def __reduce_ex__(self, protocol: Any) -> NoReturn:
+        self.refuse("pickling")
+
+    def __deepcopy__(self, memo: Any) -> NoReturn:
+        self.refuse("deepcopy")
+
+    def __repr__(self) -> str:
+        return f"<weight {self.member!r} of shape {list(self.table.shape)}, on the shards>"
+
+
+class ShardedGradient(torch.Tensor):
+    """The `.grad` of a table while the gradient is on the shards. It can be measured, scaled and dropped.
+
+    Without it, `zero_grad` would not skip a step, and code that goes through all gradients would miss this one.
+
+    Attributes:
+        weight: whose gradient it is.
+        factor: what the update will scale it by.
+    """
+
+    weight: ShardedWeight
+    factor: float
+
+    is_sparse = True
+
+    def __new__(cls, weight: ShardedWeight) -> Self:
+        """Make an empty tensor like the weight."""
+        with unguarded():
+            self: Self = _compat.make_subclass(cls, weight.detach(), False)
+        self.weight, self.factor = weight, 1.0
+        return self
+
+    def coalesce(self) -> Self:
+        """Return it: the shards merge its repeats."""
+        return self
+
+    def norm(self, p: Any = 2.0) -> Any:
+        """Return the norm of order `p` of all its numbers."""
+        assert self.weight.table_round is not None
+        norm = self.weight.table_round.norm(self.weight.member, check_order(p)) * abs(self.factor)
+        return torch.tensor(norm, dtype=self.dtype, device="cpu")
+
+    def mul_(self, factor: Any) -> Self:
+        """Scale it by a number."""
+        self.factor *= float(factor)
+        return self
+
+    __imul__ = mul_
+
+    def zero_(self) -> Self:
+        """Drop it."""
+        self.weight.grad = None
+        return self
+
+    @classmethod
+    def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        name, kwargs = name_of(function), kwargs or {}
+        if name in NEED_NO_NUMBERS:
+            with unguarded():
+                return function(*args, **kwargs)
+        member = find(cls, (*args, *kwargs.values()))[0].weight.member
+        raise InvalidArgumentError(
+            f"{name}: expected a tensor with numbers, got the gradient of {member!r}, which is on the shards; clip it "
+            "with gq.torch.clip_grad_norm_, step it with an optimizer that the pool was given, or use it in a block of "
+            "`with pool.gathered():`"
+        )
+
+    def __repr__(self) -> str:
+        return f"<gradient of {self.weight.member!r}, on the shards>"
+
+
+def hooks_refused(name: str) -> InvalidArgumentError:
+    """Return the error for a hook on a table."""
+    return InvalidArgumentError(
+        f"{name}: expected no hooks on a table on the shards, where they cannot run; put the hook on the embedding's "
+        "output, or make the embedding with sparse=False, so that it stays in the chief"
+    )
+
+
+def options_refused(name: str) -> InvalidArgumentError:
+    """Return the error for the options of an embedding that the shards lack."""
+    return InvalidArgumentError(
+        f"{name}: expected an embedding without max_norm and scale_grad_by_freq for a table on the shards; scale the "
+        "embedding's output instead"
+    )
+
+
+@contextlib.contextmanager
+def reporting_deaths() -> Iterator[None]:
+    """Tell what to do about a dead shard. A round that was complete and is not any more has lost an actor, too."""
+    try:
+        yield
+    except (UnavailableError, ClosedError, DeadlineExceededError) as error:
+        raise UnavailableError(
+            "a shard of the pool's tables has died, or their coordinator, and the tables cannot go back without the "
+            "rest of the model; close the pool, and resume from the program's last checkpoint with a new one"
+        ) from error

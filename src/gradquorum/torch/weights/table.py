@@ -1,0 +1,236 @@
+"""The weight of an embedding whose table is elsewhere: a parameter with a gradient, but without numbers."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Any, NamedTuple, Self
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from gradquorum.api.internal import tables_of
+from gradquorum.api.parameters import Parameters
+from gradquorum.core.engine import get_engine
+from gradquorum.core.engine.records import IdGroups
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.tables.keyed import KeyedRows
+from gradquorum.tables.settings import TableSpec, check_ids, check_member
+from gradquorum.torch import _compat
+from gradquorum.torch._compat import unguarded
+from gradquorum.torch.tensors import DTYPES, as_sparse
+from gradquorum.torch.weights.base import NEED_NO_NUMBERS, MemberWeight, find, lost_write, name_of, written_by
+from gradquorum.torch.weights.gradients import KeyedGradient
+
+CONVERSIONS = frozenset({"to", "cpu", "cuda", "float", "double", "half", "bfloat16", "type", "type_as"})
+"""Functions that need the numbers of their first argument only."""
+
+
+class Fetched(NamedTuple):
+    """Ids that `fetch` was given, and the rows of the distinct ones."""
+
+    ids: NDArray[np.int64]
+    groups: IdGroups
+    rows: NDArray[Any]
+
+
+class AbstractTableWeight(MemberWeight):
+    """An empty tensor that stands for a table, and refuses to be computed with.
+
+    Autograd gathers the gradients of the looked-up rows in its `.grad`. So accumulation, `zero_grad`, freezing and
+    tying work as for any parameter, and a forward pass without a backward pass leaves nothing behind.
+
+    Attributes:
+        table: the table's shape and dtype.
+        fetched: ids and their distinct rows, while a block of `fetch` lasts.
+    """
+
+    table: TableSpec
+    fetched: Fetched | None = None
+
+    def read_rows(self, ids: NDArray[np.int64], draws_missing: bool) -> NDArray[Any]:
+        """Return copies of rows. Those that a keyed table lacks are drawn, or zeros."""
+        raise NotImplementedError
+
+    def num_rows(self) -> int:
+        """Do for this table what `Parameters.num_rows` does."""
+        raise NotImplementedError
+
+    def export_rows(self, since: int | None) -> KeyedRows:
+        """Do for this table what `Parameters.export_rows` does."""
+        raise NotImplementedError
+
+    def assign(self, ids: Any, rows: Any) -> None:
+        """Do for this table what `Parameters.assign` does."""
+        raise NotImplementedError
+
+    def _convert_to(self, other: AbstractTableWeight) -> bool:
+        """Get ready to become another weight, as in `Module.to`. Return False if that is not of the same table."""
+        raise NotImplementedError
+
+    def _refusal(self, name: str, is_write: bool) -> InvalidArgumentError:
+        """Return the error for a function that needs its numbers."""
+        raise NotImplementedError
+
+    def check_may_be_left_out(self, what: str) -> None:
+        """Raise if a `state_dict` without the table would pass for a whole one."""
+
+    def check_ids(self, ids: Any) -> NDArray[np.int64]:
+        """Return a private copy of ids of any shape, all of which are rows of the table."""
+        if getattr(ids, "is_nested", False):
+            raise InvalidArgumentError(f"{self.member}: expected ids, got a nested tensor; give its values and offsets")
+        return check_ids(self.member, self.table, ids)
+
+    def look_up(self, ids: NDArray[np.int64], padding_idx: int | None, draws_missing: bool) -> tuple[IdGroups, Any]:
+        """Return checked ids grouped, and their distinct rows as a tensor whose gradient goes to `.grad`."""
+        groups, rows = self._find(ids.ravel(), draws_missing or not self.table.is_keyed)
+        padding = groups.place_of(padding_idx)
+        if self.table.is_keyed and padding is not None:
+            rows = rows if self.fetched is None else rows.copy()
+            rows[padding] = 0
+        return groups, _Rows.apply(self, rows, groups.distinct, padding)
+
+    def _find(self, ids: NDArray[np.int64], draws_missing: bool) -> tuple[IdGroups, NDArray[Any]]:
+        """Take the rows from those that were fetched, if all are there; else look them up."""
+        fetched = self.fetched if draws_missing else None
+        if fetched is not None and np.array_equal(ids, fetched.ids):
+            return fetched.groups, fetched.rows
+        groups = get_engine().group_ids(ids)
+        if not len(ids):
+            return groups, np.empty((0, self.table.shape[1]), self.table.dtype)
+        if fetched is not None and len(known := fetched.groups.distinct):
+            places = known.searchsorted(groups.distinct)
+            if np.array_equal(known.take(places, mode="clip"), groups.distinct):
+                return groups, fetched.rows.take(places, axis=0)
+        return groups, self.read_rows(groups.distinct, draws_missing)
+
+    @classmethod
+    def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        name, kwargs = name_of(function), kwargs or {}
+        with unguarded():
+            if name in NEED_NO_NUMBERS or name == "__format__":
+                if args and (name.endswith("_like") or name.startswith("new")):
+                    args = _dense_like(args[0]), *args[1:]
+                return function(*args, **kwargs)
+            weight = find(cls, (*args, *kwargs.values()))[0]
+            if name in CONVERSIONS:
+                result = function(args[0], *map(_dense_like, args[1:]), **kwargs)
+                is_new = args[0] is weight and result is not weight and isinstance(result, torch.Tensor)
+                return cls._without_numbers(weight, result) if is_new else result
+            if name in ("data", "detach"):
+                return cls._without_numbers(weight, weight.detach())
+            if name == "share_memory_":
+                return weight
+            if name == "data=" and all(isinstance(one, cls) for one in args) and cls._convert_to(*args):
+                return function(*args)
+        written = find(cls, [written_by(name, args, kwargs)])
+        raise cls._refusal(written[0] if written else weight, name, bool(written))
+
+    def _without_numbers(self, empty: Any) -> Self:
+        """Return a conversion or a view of this one as a weight, so that it is not taken for a table of zeros."""
+        other: Self = _compat.make_subclass(type(self), empty.detach(), False)
+        other.__dict__.update({name: value for name, value in vars(self).items() if name in self.OWN_ATTRIBUTES})
+        other.fetched = None
+        return other
+
+
+class TableWeight(AbstractTableWeight):
+    """The weight of a table in `Parameters`.
+
+    Attributes:
+        params: where the table is.
+        member: its name there.
+    """
+
+    OWN_ATTRIBUTES: tuple[str, ...] = ("params", "member", "table", "fetched")
+
+    params: Parameters
+
+    def __new__(cls, params: Parameters, member: str, requires_grad: bool = True) -> TableWeight:
+        """Make the weight of a member, after checking that it is a table."""
+        table = check_member("name", check_params(params), member)
+        if len(table.shape) != 2:
+            raise InvalidArgumentError(f"name: expected a table [rows, dim], got {member!r} of {list(table.shape)}")
+        self: TableWeight = super().__new__(cls, empty_like_table(table), requires_grad)
+        self.params, self.member, self.table, self.fetched = params, member, table, None
+        return self
+
+    def current(self) -> contextlib.AbstractContextManager[Parameters]:
+        """Return a block for a call of `params`."""
+        return contextlib.nullcontext(self.params)
+
+    def read_rows(self, ids: NDArray[np.int64], draws_missing: bool) -> NDArray[Any]:
+        with self.current() as params:
+            wanted = {self.member: ids}
+            return (params.lookup(wanted) if draws_missing else params.lookup(wanted, missing="zeros"))[self.member]
+
+    def num_rows(self) -> int:
+        with self.current() as params:
+            return params.num_rows(self.member)
+
+    def export_rows(self, since: int | None) -> KeyedRows:
+        with self.current() as params:
+            return params.export_rows(self.member, since)
+
+    def assign(self, ids: Any, rows: Any) -> None:
+        with self.current() as params:
+            params.assign(self.member, ids, rows)
+
+    def _convert_to(self, other: AbstractTableWeight) -> bool:
+        return other.member == self.member
+
+    def _refusal(self, name: str, is_write: bool) -> InvalidArgumentError:
+        if is_write:
+            return lost_write(self.member)
+        return InvalidArgumentError(
+            f"{name}: expected a tensor with numbers, got the weight {self.member!r}, whose table is in Parameters; "
+            "call its module with ids, or name the module in make_replica(whole=)"
+        )
+
+    def _arguments(self, memo: Any) -> tuple[Any, ...]:
+        return self.params, self.member, self.requires_grad
+
+    def __repr__(self) -> str:
+        return f"<weight {self.member!r} of shape {list(self.table.shape)}, in Parameters>"
+
+
+class _Rows(torch.autograd.Function):
+    """Makes looked-up rows depend on their weight. Their gradient is its sparse one, without the padding row."""
+
+    @staticmethod
+    def forward(
+        ctx: Any, weight: AbstractTableWeight, rows: NDArray[Any], ids: NDArray[np.int64], padding: int | None
+    ) -> Any:
+        ctx.given = weight.table, weight.device, ids, padding
+        return torch.from_numpy(rows)
+
+    @staticmethod
+    def backward(ctx: Any, grad: Any) -> tuple[Any, ...]:
+        table, device, ids, padding = ctx.given
+        if padding is None:
+            ids = ids.copy()  # the gradient is its owner's to change
+        else:
+            ids, grad = np.delete(ids, padding), torch.cat([grad[:padding], grad[padding + 1 :]])
+        if table.is_keyed:
+            return KeyedGradient(ids, grad.detach().to(device)), None, None, None
+        return as_sparse(ids, grad, table.shape).to(device), None, None, None
+
+
+def empty_like_table(table: TableSpec) -> Any:
+    """Return a tensor without numbers: a sparse one of a table's shape, or `[0, dim]` for a keyed table."""
+    rows = torch.empty((0, table.shape[1]), dtype=DTYPES[table.dtype], device="cpu")
+    return rows if table.is_keyed else as_sparse(np.empty(0, np.int64), rows, table.shape)
+
+
+def _dense_like(argument: Any) -> Any:
+    """Return for a table's weight a dense tensor like it, without memory: what is made after it must not be sparse."""
+    if not isinstance(argument, AbstractTableWeight):
+        return argument
+    return torch.empty((), dtype=argument.dtype, device=argument.device).expand(argument.shape)
+
+
+def check_params(params: Any) -> dict[str, TableSpec]:
+    """Return the tables of `Parameters` by member."""
+    if not isinstance(params, Parameters):
+        raise InvalidArgumentError(f"params: expected gradquorum.Parameters, got {type(params).__name__}")
+    return tables_of(params)

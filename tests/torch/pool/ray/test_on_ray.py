@@ -1,0 +1,106 @@
+"""Pools whose workers are actors on Ray."""
+
+import math
+import os
+import re
+import secrets
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+
+import gradquorum as gq
+from gradquorum.targets.ray.client.session import stamp_seen
+from tests.manual import ROOT, block
+from tests.support import TIMEOUT
+
+torch = pytest.importorskip("torch")
+gqt = pytest.importorskip("gradquorum.torch")
+PlainLoop = pytest.importorskip("tests.torch.pool.plain_loop").PlainLoop
+pytestmark = [pytest.mark.ray, pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled")]
+
+
+def test_program_on_the_page_trains_and_resumes(ray_cluster, ray_pool, tmp_path, monkeypatch, capsys):
+    def replace_and_die(*paths, replace=os.replace):
+        replace(*paths)
+        if paths[1] == "checkpoint.pt" and torch.load(paths[1])["epoch"] == 3:
+            raise KeyboardInterrupt
+
+    program = block("cluster")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(os, "replace", replace_and_die)
+    with pytest.raises(KeyboardInterrupt):
+        exec(program, {"__name__": "__main__"})
+    with ray_pool.used():  # no new actors: they take seconds to start
+        exec(program.replace("WorkerPool(model, 2,", "WorkerPool(model, 0,"), names := {"__name__": "__main__"})
+    epochs, losses = zip(*re.findall(r"epoch (\d): loss (.*)", capsys.readouterr().out), strict=True)
+    assert epochs == ("0", "1", "2", "3") and float(losses[3]) < min(float(losses[2]), 0.05)
+    assert names["pool"].step == names["optimizer"].state[names["model"].user.weight]["step"] == 80
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_model_of_pytorch_geometric_trains_as_in_one_process(ray_cluster):
+    models = pytest.importorskip("torch_geometric.nn")
+    triples = list(
+        torch.randint(5, (7, 3, 16), generator=torch.Generator().manual_seed(0)) * torch.tensor([[6], [1], [5]])
+    )
+
+    def train(model, optimizer, pool):
+        ranks = []
+        for _ in range(3):
+            model.train()
+            for _ in pool.backward(lambda model, batch: model.loss(*batch), triples):
+                optimizer.step()
+            ranks.append(model.eval().test(*triples[0], batch_size=32, log=False))
+        return ranks
+
+    def make():
+        torch.manual_seed(0)
+        model = models.ComplEx(30, 5, 4, sparse=True).double()  # two tables are sparse, and two are not
+        return model, torch.optim.Adagrad(model.parameters(), 0.1)
+
+    plain, (model, optimizer) = make(), make()
+    expected = train(*plain, PlainLoop(plain[0], 2))
+    with gqt.WorkerPool(model, 1, batches_per_step=2, target="ray", optimizer=optimizer) as pool:
+        assert train(model, optimizer, pool) == expected
+        # The chief does not wait for an update, so a worker must know of it.
+        name = pool.parameters._store._client.shared_name
+        [step] = pool.backward(lambda model, batch: (model.loss(*batch), stamp_seen(name)), triples[:1])
+        assert step.outputs == [stamp_seen(name)] != [(0, 0)]
+    torch.testing.assert_close(model.state_dict(), plain[0].state_dict(), rtol=1e-9, atol=1e-12)
+
+
+def test_bits_are_the_same_with_more_shards_and_workers_and_a_node_that_dies():
+    pytest.importorskip("ray")
+    # A token of its own: an earlier `ray.init` here turns authentication on, with a token that the child cannot find.
+    environment = {**os.environ, "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}
+    command = [sys.executable, "-m", "tests.torch.pool.ray.pool_on_raylets"]
+    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=450)
+    assert done.returncode == 0, done.stderr[-5000:]
+    calm, death, disturbed = re.findall(r"^(?:loss .*|a node has died)", done.stdout, re.MULTILINE)
+    assert death == "a node has died" and calm == disturbed
+    assert float(calm.split()[1]) < math.log(2) - 0.05
+
+
+@pytest.mark.parametrize("when", ["before the step", pytest.param("before the batches", marks=pytest.mark.soak)])
+def test_dead_shard_ends_the_loop_and_leaves_a_model_that_can_be_loaded(ray_cluster, when):
+    def kill_the_shard():
+        [shard] = pool.parameters._store._client.shards
+        until_death = shard.keepalive.remote()
+        ray_cluster.kill(shard, no_restart=False)
+        with pytest.raises(ray_cluster.exceptions.RayActorError):
+            ray_cluster.get(until_death, timeout=TIMEOUT)
+
+    model = torch.nn.Embedding(4, 1, sparse=True)
+    optimizer, saved = torch.optim.SGD(model.parameters()), {"weight": torch.ones(4, 1)}
+    pool = gqt.WorkerPool(model, 0, target="ray", optimizer=optimizer)
+    with pytest.raises(gq.UnavailableError, match="resume from the program's last checkpoint"):
+        for _ in pool.backward(lambda model, ids: model(ids).sum(), torch.arange(2)):
+            for action in (kill_the_shard, optimizer.step)[:: 1 if when == "before the step" else -1]:
+                action()
+    with pytest.raises(gq.UnavailableError, match="resume from"):
+        pool.close()
+    assert np.isnan(model.weight.detach().numpy()).all()
+    model.load_state_dict(saved)
+    assert model(torch.tensor(1)) == 1

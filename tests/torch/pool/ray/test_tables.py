@@ -1,0 +1,403 @@
+"""With its tables on the shards, a pool's loop does what it does in one process, or says why it cannot.
+
+The workers do not matter here, so there are none.
+"""
+
+import contextlib
+import copy
+import io
+import pickle
+
+import pytest
+
+import gradquorum as gq
+from gradquorum.ray import Target
+from gradquorum.targets.ray.client import calls, reader
+
+torch = pytest.importorskip("torch")
+gqt = pytest.importorskip("gradquorum.torch")
+PlainLoop = pytest.importorskip("tests.torch.pool.plain_loop").PlainLoop
+nn = torch.nn
+pytestmark = [pytest.mark.ray, pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled")]
+
+BATCHES = list(torch.randint(20, (13, 6), generator=torch.Generator().manual_seed(0)))
+
+
+@pytest.fixture(autouse=True)
+def pooled(ray_pool):
+    with ray_pool.used():
+        yield
+
+
+class Doubled(nn.Embedding):
+    def forward(self, ids):
+        return 2 * super().forward(ids)
+
+
+class Model(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.user, self.item = nn.Embedding(20, 3, padding_idx=2, sparse=True), Doubled(20, 3, sparse=True)
+        self.history = nn.EmbeddingBag(20, 3, mode="sum", sparse=True)
+        self.history.weight = self.item.weight
+        self.rare = nn.Embedding(20, 3, sparse=True)
+        self.frozen = nn.Embedding.from_pretrained(torch.randn(20, 3), sparse=True)
+        self.kept, self.head = nn.Embedding(20, 3), nn.Linear(3, 1)
+        self.user.register_forward_hook(lambda module, ids, rows: rows.tanh())
+        self.double()
+
+    def forward(self, ids):
+        with gqt.fetch(self, [(table, ids) for table in (self.user, self.history, self.frozen, self.kept)]):
+            rows = self.user(ids) * self.item(ids.flip(0)) + self.frozen(ids) * self.kept(ids)
+            rows = rows + self.history(ids, torch.tensor([0, 2]), ids / 20.0 + torch.zeros(6, dtype=rows.dtype)).sum(0)
+        return self.head(rows + self.rare(ids) if ids[0] < 5 else rows).square().mean()
+
+    def tables(self):
+        return [self.user.weight, self.item.weight, self.rare.weight]
+
+    def others(self):
+        return [self.kept.weight, *self.head.parameters()]
+
+
+@contextlib.contextmanager
+def in_one_process(model, optimizers):
+    loop = PlainLoop(model, 2)
+    loop.gathered = contextlib.nullcontext
+    yield loop
+
+
+def on_ray(model, optimizer, num_shards=2):
+    return gqt.WorkerPool(model, 0, batches_per_step=2, target=Target(num_shards), optimizer=optimizer)
+
+
+def call(model, ids):
+    return model(ids)
+
+
+def assert_like_one_process(make_optimizers, body):
+    """Train for a step without a pool and then with one, and compare all that `body` returns, and all state."""
+    results = []
+    for make_pool in in_one_process, on_ray:
+        model = Model()
+        optimizers = make_optimizers(model)
+        model(BATCHES[0]).backward()
+        step_all(optimizers)
+        with make_pool(model, optimizers) as pool:
+            seen = [body(pool, model, optimizers, i) for i, _ in enumerate(pool.backward(call, BATCHES))]
+        results.append([seen, model.state_dict(), [one.state_dict()["state"] for one in optimizers]])
+    torch.testing.assert_close(results[1], results[0], rtol=1e-10, atol=1e-12)
+
+
+def step_all(optimizers):
+    for optimizer in optimizers:
+        optimizer.step()
+    return 0
+
+
+OPTIMIZERS = {
+    "SGD": lambda tables: torch.optim.SGD(tables, 0.01),
+    "Adagrad": lambda tables: torch.optim.Adagrad(tables, 0.1, initial_accumulator_value=0.2, eps=0.01),
+    "SparseAdam": lambda tables: torch.optim.SparseAdam(tables, 0.1),
+    "our SGD": lambda tables: gqt.optim.SGD(tables, torch.tensor(0.01, dtype=torch.float64)),
+    "our Adagrad": lambda tables: gqt.optim.Adagrad(tables, 0.1),
+    "our SparseAdam": lambda tables: gqt.optim.SparseAdam(tables, 0.1, weight_decay=0.1),
+    "RowWiseAdagrad": lambda tables: gqt.optim.RowWiseAdagrad(tables, 0.1, weight_decay=0.1),
+}
+
+
+@pytest.mark.parametrize("kind", OPTIMIZERS)
+def test_optimizer_with_a_scheduler_steps_the_tables_as_in_one_process(kind, monkeypatch):
+    monkeypatch.setattr(reader, "_PIECE_BYTES", 400)  # so that the tables travel in several pieces
+    schedulers = []
+
+    def make(model):
+        optimizer = OPTIMIZERS[kind]([{"params": model.tables()[:1]}, {"params": model.tables()[1:]}])
+        cycle = {"total_steps": 9, "cycle_momentum": "Adam" in kind}  # that changes the betas, too
+        schedulers.append(torch.optim.lr_scheduler.OneCycleLR(optimizer, [0.02, 0.05], **cycle))
+        return [optimizer, torch.optim.Adam(model.others(), 0.01)]
+
+    def body(pool, model, optimizers, number):
+        step_all(optimizers)
+        schedulers[-1].step()
+        return model(BATCHES[1]).item()
+
+    assert_like_one_process(make, body)
+
+
+def two_optimizers(model):
+    user, *tables = model.tables()
+    return [torch.optim.SparseAdam([user], 0.1), gqt.optim.Adagrad([*tables, *model.others()], 0.1)]
+
+
+def clips(pool, model, optimizers, number):
+    first = gqt.clip_grad_norm_(model.user.weight, 0.1, [2, 1, "inf"][number % 3])
+    return [first, gqt.clip_grad_norm_(model.parameters(), 0.5), step_all(optimizers)]
+
+
+def skips_steps(pool, model, optimizers, number):
+    if number == 1:
+        model.zero_grad()
+    if number == 2:
+        optimizers[0].zero_grad()
+    return [model.rare.weight.grad is None, number == 3 or step_all(optimizers)]
+
+
+def takes_turns(pool, model, optimizers, number):
+    optimizers[number % 2].step()
+    return model(BATCHES[1]).item() if number > 3 else 0
+
+
+def reads_between_optimizers(pool, model, optimizers, number):
+    gqt.clip_grad_norm_(model.parameters(), 0.5)
+    return [step_all(optimizers[:1]), model(BATCHES[1]).item(), step_all(optimizers[1:])]
+
+
+def adds_a_loss_of_its_own(pool, model, optimizers, number):
+    model.rare(BATCHES[2]).square().sum().backward()
+    return step_all(optimizers)
+
+
+def saves_before_the_step(pool, model, optimizers, number):
+    gqt.clip_grad_norm_(model.parameters(), 0.5)
+    with torch.inference_mode(), pool.gathered(), pool.gathered():
+        saved = copy.deepcopy([model.state_dict(), optimizers[1].state_dict()["state"]])
+    return [saved, step_all(optimizers)]
+
+
+def works_in_the_block(pool, model, optimizers, number):
+    with pool.gathered():
+        view = model.item.weight[:3]  # outlives the block
+        model.user.weight.grad *= 0.5
+        step_all(optimizers)
+        model.user.weight.data = nn.functional.normalize(model.user.weight.data)
+        optimizers[1].state[model.item.weight]["sum"] *= 0.9
+    return view.sum().item()
+
+
+def goes_back_to_a_checkpoint(pool, model, optimizers, number):
+    step_all(optimizers)
+    with pool.gathered():
+        if number == 1:
+            model.saved = copy.deepcopy([one.state_dict() for one in (model, *optimizers)])
+        if number == 4:
+            for one, state in zip((model, *optimizers), model.saved, strict=True):
+                one.load_state_dict(state)
+    return 0
+
+
+def freezes_a_table(pool, model, optimizers, number):
+    step_all(optimizers)
+    model.to("cpu").user.requires_grad_(number not in (1, 2))
+    return 0
+
+
+BODIES = [
+    clips,
+    skips_steps,
+    takes_turns,
+    reads_between_optimizers,
+    adds_a_loss_of_its_own,
+    saves_before_the_step,
+    works_in_the_block,
+    goes_back_to_a_checkpoint,
+    freezes_a_table,
+]
+
+
+@pytest.mark.parametrize("body", BODIES)
+def test_body_of_the_loop_does_what_it_does_in_one_process(body):
+    assert_like_one_process(two_optimizers, body)
+
+
+def total(model, ids):
+    return model(ids).sum()
+
+
+def zeros():
+    model = nn.Embedding.from_pretrained(torch.zeros(4, 1), freeze=False, sparse=True)
+    return model, torch.optim.SGD(model.parameters(), 1.0)
+
+
+def test_model_that_is_a_table_keeps_its_parameter_and_a_last_gradient():
+    model, optimizer = zeros()
+    weight = model.weight
+    weight.note = "mine"
+    with on_ray(model, optimizer) as pool:
+        assert pool.parameters.export("weight").shape == weight.shape and weight.note == "mine"
+        for _ in pool.backward(total, torch.tensor([[1], [3]])):
+            pass
+    assert model.weight is weight and type(weight) is nn.Parameter and vars(weight) == {"note": "mine"}
+    optimizer.step()
+    assert pickle.loads(pickle.dumps(model)).weight.ravel().tolist() == [0, -0.5, 0, -0.5]
+
+
+def test_gradients_of_a_step_that_failed_never_count():
+    model, optimizer = zeros()
+    with on_ray(model, optimizer) as pool:
+        with pytest.raises(gq.InvalidArgumentError, match="expected ids from 0 to 3"):
+            next(iter(pool.backward(total, torch.tensor([[1], [4]]))))
+        for _ in pool.backward(total, torch.tensor([[2], [3]])):
+            optimizer.step()
+    assert model.weight.ravel().tolist() == [0, 0, -0.5, -0.5]
+
+
+def test_other_parameters_travel_when_they_have_changed_and_workers_cannot_change_them():
+    def writes(model, _):
+        model.bias.data.add_(1)
+        return model.weight.sum()
+
+    model = nn.Linear(2, 1)
+    model.bias.requires_grad_(False)
+    with on_ray(model, None) as pool:
+        expected, sent = model(torch.ones(2)).item(), []
+        for step in pool.backward(total, torch.ones(8, 2)):
+            assert step.loss == pytest.approx(expected)
+            sent.append(sorted(pool._placement.parcels()))
+            (model.bias if step.number == 2 else model.weight).data += 1
+            expected = model(torch.ones(2)).item()
+        assert sent == [[], ["trained"], ["trained"], ["frozen", "trained"]]
+        with pytest.raises(gq.InvalidArgumentError, match="bias: expected a loss_of that only reads"):
+            next(iter(pool.backward(writes, [0])))
+
+
+def test_step_makes_no_other_calls_than_these(monkeypatch):
+    model, made, submit = Model(), [], calls.Caller.submit
+
+    def record(caller, method, *arguments):
+        made.append(method._method_name)
+        return submit(caller, method, *arguments)
+
+    def loss_of(model, ids):
+        with gqt.fetch(model, {model.user: ids, model.item: ids}):
+            return (model.user(ids) * model.item(ids)).sum()
+
+    with on_ray(model, optimizers := two_optimizers(model), 1) as pool:
+        monkeypatch.setattr(calls.Caller, "submit", record)
+        for _ in pool.backward(loss_of, BATCHES[:4]):
+            step_all(optimizers)
+            last, made = made, []
+    assert last == ["lookup", "put", "offer"] * 2 + ["update"]
+
+
+def test_uses_of_numbers_that_are_on_the_shards_are_refused():
+    model, optimizer = zeros()
+    states = model.state_dict(), optimizer.state_dict()
+    uses = [
+        model.state_dict,
+        model.double,
+        optimizer.state_dict,
+        lambda: optimizer.load_state_dict(states[1]),
+        lambda: model.weight[0],
+        lambda: model.weight.data,
+        lambda: nn.init.zeros_(model.weight),
+        lambda: copy.deepcopy(model),
+        lambda: torch.save(model, io.BytesIO()),
+        lambda: model.weight.grad.to_dense(),
+        lambda: nn.utils.clip_grad_norm_(model.parameters(), 1),
+        lambda: torch.optim.SGD(model.parameters()).step(),
+    ]
+    with on_ray(model, optimizer) as pool:
+        with pytest.raises(gq.InvalidArgumentError, match=r"'weight', whose table is on the shards.*sparse=False"):
+            next(iter(pool.backward(lambda model, _: model.weight.sum(), [0])))
+        with pytest.raises(gq.InvalidArgumentError, match="end the block"), pool.gathered():
+            next(iter(pool.backward(total, [torch.tensor(0)])))
+        with pytest.raises(gq.InvalidArgumentError, match="weight: expected no hooks"):
+            model.weight.register_hook(print)
+        with pytest.raises(gq.InvalidArgumentError, match="another pool"):
+            on_ray(model, optimizer)
+        with pytest.raises(RuntimeError, match=r"pool\.gathered"):
+            model.load_state_dict(states[0])
+        for _ in pool.backward(total, [torch.tensor(1)]):
+            for use in uses:
+                with pytest.raises(gq.InvalidArgumentError, match=r"'weight'.*with pool\.gathered\(\):"):
+                    use()
+            optimizer.param_groups[0]["momentum"] = 0.9
+            with pytest.raises(gq.InvalidArgumentError, match="expected no momentum"):
+                optimizer.step()
+            optimizer.param_groups[0]["momentum"] = 0
+            optimizer.step()
+    assert model.weight.ravel().tolist() == [0, -1, 0, 0]
+
+
+def sgd(model, **options):
+    return torch.optim.SGD(model.parameters(), **options)
+
+
+REFUSED = {
+    "no momentum": lambda model: sgd(model, momentum=0.9),
+    "no weight_decay": lambda model: sgd(model, weight_decay=0.1),
+    "no maximize": lambda model: gqt.optim.SparseAdam(model.parameters(), maximize=True),
+    "no lr_decay": lambda model: torch.optim.Adagrad(model.parameters(), lr_decay=0.1),
+    "SGD, Adagrad.* got torch.optim.adam.Adam": lambda model: torch.optim.Adam(model.parameters()),
+    "one optimizer.* got 0": lambda model: None,
+    "one optimizer.* got 2": lambda model: [sgd(model), sgd(model)],
+    "no hooks": lambda model: model.weight.register_post_accumulate_grad_hook(print) and sgd(model),
+    "an embedding without max_norm": lambda model: setattr(model, "max_norm", 1.0) or sgd(model),
+    "float32 or float64": lambda model: sgd(model.half()),
+}
+
+
+@pytest.mark.parametrize("words", REFUSED)
+def test_table_that_cannot_work_on_the_shards_is_refused_by_name(words):
+    model, _ = zeros()
+    with pytest.raises(gq.InvalidArgumentError, match=f"weight: expected {words}"):
+        on_ray(model, REFUSED[words](model))
+    assert model.weight.ravel().tolist() == [0] * 4
+
+
+def test_table_that_changes_its_shape_in_the_block_stays_in_the_chief():
+    model, optimizer = zeros()
+    refused = pytest.raises(gq.InvalidArgumentError, match=r"got .* of shape \[5, 1\]")
+    with on_ray(model, optimizer) as pool, refused, pool.gathered():
+        model.weight.data = torch.ones(5, 1)
+    assert model.weight.ravel().tolist() == [1] * 5
+
+
+def test_table_that_another_layer_shares_stays_in_the_chief():
+    model = nn.Sequential(nn.Embedding(4, 2, sparse=True), nn.Linear(2, 4))
+    model[1].weight = model[0].weight
+    with on_ray(model, None) as pool, pool.gathered():
+        assert pool.parameters is None
+        for _ in pool.backward(total, [torch.tensor(1)]):
+            assert model[0].weight.grad.all()
+
+
+def test_tables_on_meta_are_drawn_on_the_shards_and_resume_from_there(tmp_path):
+    def train(batches, num_shards, *, resumes=False):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Embedding(20, 3, padding_idx=0, device="meta"), nn.Linear(3, 1))
+        optimizer = torch.optim.Adagrad(model.parameters(), 0.1)
+        if resumes:
+            for one, state in zip((model, optimizer), torch.load(tmp_path / "rest.pt"), strict=True):
+                one.load_state_dict(state)
+        with on_ray(model, optimizer, num_shards) as pool:
+            if resumes:
+                pool.parameters.load(tmp_path)
+            for _ in pool.backward(total, batches):
+                optimizer.step()
+            pool.parameters.save(tmp_path)
+            with pool.gathered(meta=False):
+                assert model.state_dict()["0.weight"].is_meta
+                torch.save([model.state_dict(), optimizer.state_dict()], tmp_path / "rest.pt")
+            with pool.gathered():
+                result = model.state_dict(), optimizer.state_dict()["state"]
+        assert model[0].weight.is_meta and (resumes or optimizer.state[model[0].weight]["sum"].is_meta)
+        return result
+
+    expected = train(BATCHES, 1)
+    table = expected[0]["0.weight"]
+    assert not table[0].any() and 0.7 < table[1:].std() < 1.4
+    train(BATCHES[:4], 3)
+    torch.testing.assert_close(train(BATCHES[4:], 2, resumes=True), expected, rtol=0, atol=0)
+
+
+def test_load_in_the_loop_drops_the_pending_gradient(tmp_path):
+    model, optimizer = zeros()
+    with on_ray(model, optimizer) as pool:
+        pool.parameters.save(tmp_path)
+        for step in pool.backward(total, torch.arange(4).repeat_interleave(2)):
+            if step.number == 2:
+                pool.parameters.load(tmp_path)
+            optimizer.step()
+    assert model.weight.ravel().tolist() == [0, 0, 0, -1]
