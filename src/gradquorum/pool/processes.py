@@ -18,6 +18,7 @@ from gradquorum.pool.crew import AbstractCrew, Events
 from gradquorum.pool.pickling import decode, encode
 from gradquorum.pool.template import LENGTH, ORDER
 from gradquorum.pool.worker import Request
+from gradquorum.targets.process.protocol.address import own_routes
 
 _BUFFER_BYTES = 1 << 22
 _TEMPLATE_SECONDS = 120.0
@@ -89,6 +90,13 @@ def _path() -> list[str]:
     return [entry for entry in sys.path if type(entry) is str]
 
 
+def _folder() -> str:
+    try:
+        return os.getcwd()
+    except FileNotFoundError:  # It has been removed, so the workers stay where they are.
+        return os.curdir
+
+
 class _Connection:
     """The socket to one worker, with what is left of a message each way."""
 
@@ -140,8 +148,7 @@ class ProcessCrew(AbstractCrew):
     def send(self, worker: int, request: Request) -> None:
         place = None
         if request.job is not None:
-            with contextlib.suppress(FileNotFoundError):
-                place = _path(), os.getcwd()
+            place = _path(), _folder(), dict(own_routes)
         message, connection = encode((place, request)), self._connections[worker]
         connection.outgoing = memoryview(LENGTH.pack(len(message)) + message)
         self._write(connection)

@@ -21,6 +21,7 @@ from typing import NoReturn
 
 from gradquorum.pool.pickling import decode, encode
 from gradquorum.pool.worker import Worker
+from gradquorum.targets.process.protocol.address import Route, follow_routes
 
 ORDER = struct.Struct("qq")
 """From the chief: a worker's serial number, and 1 to start it or 0 to stop it. Back: that number and its exit code."""
@@ -113,8 +114,9 @@ def _read(connection: socket.socket, num_bytes: int) -> bytes:
     return content
 
 
-def _move_to(path: list[str], folder: str) -> None:
-    """Find modules and files as the chief does now."""
+def _move_to(path: list[str], folder: str, routes: dict[str, Route]) -> None:
+    """Find modules, files and servers as the chief does now."""
+    follow_routes(routes)
     sys.path[:] = path
     importlib.invalidate_caches()
     with contextlib.suppress(OSError):

@@ -31,3 +31,23 @@ class Deadline:
     def left(self, at_most: float = threading.TIMEOUT_MAX) -> float:
         """Return the seconds left, not below 0 and not above `at_most`."""
         return min(max(self.at - monotonic(), 0.0), at_most)
+
+
+class RunningClock:
+    """A clock that stands still while this process is stopped, as by Ctrl-Z or a debugger.
+
+    Its owner reads it often. So a gap of more than `max_gap` seconds between two readings is a stop, and is left out.
+    """
+
+    def __init__(self, max_gap: float) -> None:
+        self._max_gap = max_gap
+        self._read_at = monotonic()
+        self._left_out = 0.0
+
+    def __call__(self) -> float:
+        """Return the time in seconds."""
+        now = monotonic()
+        if now - self._read_at > self._max_gap:
+            self._left_out += now - self._read_at
+        self._read_at = now
+        return now - self._left_out

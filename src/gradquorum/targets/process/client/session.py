@@ -20,7 +20,15 @@ from gradquorum.core.system.threads import KeyLocks, after_other_threads
 from gradquorum.targets.futures import LongWait
 from gradquorum.targets.process.client.connection import Connection
 from gradquorum.targets.process.protocol import messages as m
-from gradquorum.targets.process.protocol.address import as_path, check_key, dial, find_key, know_key, known_key
+from gradquorum.targets.process.protocol.address import (
+    as_path,
+    check_key,
+    dial,
+    find_key,
+    know_key,
+    known_key,
+    outlives_us,
+)
 from gradquorum.targets.process.protocol.channel import ANSWER_SECONDS, AUTHENTICATE_SECONDS, BrokenChannel, Channel
 from gradquorum.targets.process.protocol.codec import FROM_SERVER, encode, encode_request, from_overviews, to_error
 from gradquorum.targets.process.protocol.reentrancy import check_outside
@@ -150,7 +158,8 @@ class Client:
             try:
                 return self._handshake(token)
             except UnavailableError:
-                if monotonic() - began < AUTHENTICATE_SECONDS or monotonic() > until:
+                is_overdue = monotonic() > until and not outlives_us(self.path)
+                if monotonic() - began < AUTHENTICATE_SECONDS or is_overdue:
                     raise
 
     def verify_key(self) -> None:
@@ -162,7 +171,7 @@ class Client:
         self.check_in(Connection(self._connect(self._token)[0]))
 
     def _handshake(self, token: bytes | None) -> tuple[Channel, bytes]:
-        channel = Channel(dial(self.path), timeout=ANSWER_SECONDS)
+        channel = Channel(dial(self.path), timeout=ANSWER_SECONDS, is_patient=outlives_us(self.path))
         try:
             channel.authenticate(find_key(self.path))
             channel.send(encode(m.Hello(m.VERSION, token)))
@@ -396,7 +405,7 @@ class Client:
             if wait.is_due():
                 log(wait)
             # Perhaps it was not the server that was held up, but this thread, by one that kept the interpreter's lock.
-            if monotonic() - heard_at > ANSWER_SECONDS and not channel.readable(0):
+            if monotonic() - heard_at > ANSWER_SECONDS and not channel.is_patient and not channel.readable(0):
                 raise BrokenChannel(f"no answer for {ANSWER_SECONDS:.0f} s")
 
     def drop(self, handle: int) -> None:

@@ -15,6 +15,8 @@ import stat
 import tempfile
 import time
 import weakref
+from collections.abc import Mapping
+from typing import NamedTuple
 
 from gradquorum.core.errors import InvalidArgumentError, UnavailableError, no_descriptor
 from gradquorum.core.system.clock import monotonic
@@ -42,11 +44,37 @@ _keys: dict[str, bytes] = {}
 """Keys that the user gave, by path."""
 
 
+class Route(NamedTuple):
+    """A way to a server that needs none of its files: a descriptor of its socket below /proc, and its key."""
+
+    path: str
+    key: bytes
+
+
+own_routes: dict[str, Route] = {}
+"""The routes to the servers of this process, by address. A pool gives them to its workers."""
+_followed_routes: dict[str, Route] = {}
+"""The routes that this process takes in place of those addresses."""
+
+
+def follow_routes(routes: Mapping[str, Route]) -> None:
+    """Reach these servers by their routes. This process must end when the process of the servers does."""
+    for path in _followed_routes.keys() - routes.keys():
+        del _followed_routes[path]
+    _followed_routes.update(routes)
+
+
+def outlives_us(path: str) -> bool:
+    """Tell whether a server's process lives as long as this one. If it is silent, it is only stopped or busy."""
+    return path in _followed_routes
+
+
 sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 """All connected sockets. A forked child closes them, so that the other side sees EOF when the parent ends."""
 
 
 def _after_fork() -> None:
+    own_routes.clear()
     for sock in list(sockets):
         sock.close()
 
@@ -90,6 +118,8 @@ def find_key(path: str) -> bytes:
         UnavailableError: there is none for us.
         ResourceExhaustedError: this process can open no more files.
     """
+    if route := _followed_routes.get(path):
+        return route.key
     return known_key(path) or _read_key(path)
 
 
@@ -158,6 +188,9 @@ def dial(path: str) -> socket.socket:
         ResourceExhaustedError: this process can open no more files.
     """
     until = monotonic() + _DIAL_SECONDS
+    destination = path
+    if route := _followed_routes.get(path):
+        destination = route.path
     try:
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     except OSError as error:
@@ -169,7 +202,7 @@ def dial(path: str) -> socket.socket:
         sock.setblocking(False)  # a blocking connect that a signal interrupts would seem to have succeeded
         while True:
             try:
-                sock.connect(path)
+                sock.connect(destination)
                 break
             except BlockingIOError:  # the listener's queue is full
                 if monotonic() >= until:
@@ -202,6 +235,8 @@ class Address:
     def __init__(self, address: str | os.PathLike[str] | None, authkey: bytes | None) -> None:
         check_key(authkey)
         self._directory: str | None = None
+        self._route_descriptor = -1
+        self._route: Route | None = None
         if address is None:
             self._directory = _make_directory()
             address = os.path.join(self._directory, _NAME)
@@ -231,6 +266,29 @@ class Address:
                 with contextlib.suppress(OSError):  # somebody has put something there meanwhile
                     os.rmdir(made)
             raise
+
+    def open_route(self) -> None:
+        """Add this server to `own_routes`."""
+        with contextlib.suppress(OSError):  # Without a route, workers use the files.
+            self._route_descriptor = os.open(self.path, os.O_PATH | os.O_CLOEXEC)
+            self._route = Route(f"/proc/{self._pid}/fd/{self._route_descriptor}", self.key)
+            if os.path.samefile(self._route.path, self.path):
+                own_routes[self.path] = self._route
+
+    def hide(self) -> None:
+        """Remove the files now, so that not even ``kill -9`` leaves them. Only the route leads here afterwards."""
+        if route := own_routes.get(self.path):
+            _followed_routes[self.path] = route
+            self._remove_directory()
+
+    def _close_route(self) -> None:
+        descriptor = self._route_descriptor
+        self._route_descriptor = -1
+        if descriptor >= 0:
+            for routes in own_routes, _followed_routes:
+                if routes.get(self.path) is self._route:
+                    routes.pop(self.path, None)
+            os.close(descriptor)
 
     def _lock_key_file(self) -> int:
         name = self.path + _KEY_SUFFIX
@@ -303,6 +361,7 @@ class Address:
         if self.is_foreign or self._lock < 0:
             return
         know_key(self.path, None)
+        self._close_route()
         if self._is_there:
             _unlink(self.path)
             _unlink(self.path + _KEY_SUFFIX)
@@ -324,6 +383,7 @@ class Address:
 
     def forget(self) -> None:
         """Close the descriptors in a forked child: the address belongs to the parent."""
+        self._close_route()
         self.listener.close()
         with contextlib.suppress(OSError):
             os.close(self._lock)

@@ -65,17 +65,29 @@ class _HandshakeAdapter:
 class Channel:
     """One connection. One thread at a time receives; any may send."""
 
-    __slots__ = ("__weakref__", "_ahead", "_descriptor", "_lock", "_open_lock", "_poll", "_socket", "_timeout")
+    __slots__ = (
+        "__weakref__",
+        "_ahead",
+        "_descriptor",
+        "_lock",
+        "_open_lock",
+        "_poll",
+        "_socket",
+        "_timeout",
+        "is_patient",
+    )
 
-    def __init__(self, sock: socket.socket, timeout: float | None = None) -> None:
+    def __init__(self, sock: socket.socket, timeout: float | None = None, *, is_patient: bool = False) -> None:
         """Take over a connected socket.
 
         Args:
             sock: closed with the channel.
             timeout: seconds of silence after which a receive has failed; None waits without end.
+            is_patient: the other side is known to live, so wait again whenever a time limit has passed.
         """
         sock.setblocking(True)
         self._timeout = timeout
+        self.is_patient = is_patient
         self._socket = sock
         self._descriptor = sock.fileno()
         """-1 once closed, so that no system call hits another file that reuses the number."""
@@ -126,8 +138,9 @@ class Channel:
     def _wait_for_room(self) -> None:
         poll = select.poll()
         poll.register(self._descriptor, select.POLLOUT)
-        if not poll.poll(ANSWER_SECONDS * 1000) and not poll.poll(0):
-            raise BrokenChannel(f"nothing was read for {ANSWER_SECONDS:.0f} s")
+        while not poll.poll(ANSWER_SECONDS * 1000) and not poll.poll(0):
+            if not self.is_patient:
+                raise BrokenChannel(f"nothing was read for {ANSWER_SECONDS:.0f} s")
 
     def send_at_once(self, message: bytes, patience: float = 0.0) -> bool:
         """Send a short message if there is room for it; False if the other side is gone.
@@ -211,8 +224,9 @@ class Channel:
         """Wait for data if there is a timeout. A process killed in `poll` leaves the data unread; `read` would not."""
         timeout = self._timeout
         # Twice, as a signal handler may have used up the time.
-        if timeout is not None and self._descriptor >= 0 and not self._polls_in(timeout) and not self._polls_in(0):
-            raise BrokenChannel(f"no answer for {timeout:.0f} s")
+        while timeout is not None and self._descriptor >= 0 and not self._polls_in(timeout) and not self._polls_in(0):
+            if not self.is_patient:
+                raise BrokenChannel(f"no answer for {timeout:.0f} s")
 
     def receive_descriptor(self) -> int:
         """Return the descriptor that follows a message.

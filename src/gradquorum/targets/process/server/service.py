@@ -85,6 +85,7 @@ class Service:
             raise
         try:
             self._finalizer = util.Finalize(None, after_other_threads, (self.close,), exitpriority=1)
+            self._address.open_route()
             self._context = ServerContext(
                 self.rounds,
                 self.sessions,
@@ -113,6 +114,10 @@ class Service:
     def is_foreign(self) -> bool:
         """Whether this is a forked child of the server's process."""
         return self._address.is_foreign
+
+    def hide(self) -> None:
+        """Remove the files of the address. Only this process and the workers of its pools can connect afterwards."""
+        self._address.hide()
 
     def close(self) -> int:
         """Implement `gradquorum.Server.close`. If Ctrl-C interrupts it, the next call or the exit finishes it."""

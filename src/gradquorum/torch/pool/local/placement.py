@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from gradquorum.api.groups import AccumulatorGroup
-from gradquorum.api.server import Server
+from gradquorum.api.server import Server, private_server
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.pool.group_pool import drop_round, offer
@@ -100,7 +100,7 @@ class SharedPlacement(AbstractPlacement):
             self._group.close(for_all=True)
             self._group = None
         if self._group is None and members:
-            self._server = self._server or Server()
+            self._server = self._server or private_server()
             # The merge has all cores, as the workers wait for it. They share the cores for their own gradients.
             cores = len(os.sched_getaffinity(0))
             self._group = self._server.group(
