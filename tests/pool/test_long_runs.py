@@ -30,7 +30,7 @@ with gq.Server() as server:
     address = server.address
     group = server.group({"w": gq.DenseSpec("float32", (1,))}, order="worker", max_per_worker=1)
     with gq.WorkerPool(group, 1) as pool:
-        for step in pool.apply(gradient_of, [False, True, False], timeout=None):
+        for step in pool.apply(gradient_of, [False, True, False], timeout=2.5):
             group.take(1)
 print(pool.step, pool.stats()[0].restarts)
 """

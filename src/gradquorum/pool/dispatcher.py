@@ -8,7 +8,7 @@ from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import NamedTuple
 
 from gradquorum.core.errors import DeadlineExceededError, UnavailableError
-from gradquorum.core.system.clock import monotonic
+from gradquorum.core.system.clock import RunningClock, monotonic
 from gradquorum.pool.crew import AbstractCrew
 from gradquorum.pool.schedule import MAX_DEATHS, Death, PoolWorkerStats, Schedule
 from gradquorum.pool.worker import Answer, Failure, Parcel, Request, Task
@@ -52,11 +52,14 @@ class Dispatcher:
 
     def __init__(self, crew: AbstractCrew, num_workers: int) -> None:
         self.crew = crew
+        self._clock: Callable[[], float] = monotonic
+        if not crew.is_inline:  # The time for which the chief is stopped counts against no worker and no timeout.
+            self._clock = RunningClock(2 * _POLL_SECONDS)
         self._schedule, self._holdings = Schedule(num_workers), [_Holdings() for _ in range(num_workers)]
         self._job: Parcel | None = None
         self._is_settled = True
         """False after Ctrl-C, which may have cut a message in two."""
-        self._listened_at = monotonic()
+        self._listened_at = self._clock()
         for worker in range(num_workers):
             crew.start(worker)
 
@@ -83,7 +86,7 @@ class Dispatcher:
         else:
             self._is_settled = True
             return results
-        self._schedule.begin(0, monotonic())
+        self._schedule.begin(0, self._clock())
         self._is_settled = True
         raise error
 
@@ -105,7 +108,7 @@ class Dispatcher:
     def _run(self, plan: Plan, timeout: float, meanwhile: Callable[[], None] | None) -> list[bytes]:
         schedule, results, wait = self._schedule, dict[int, bytes](), LongWait()
         self._listen(0, None, {})  # late answers, and deaths since the last step
-        schedule.begin(len(plan.tasks), now := monotonic())
+        schedule.begin(len(plan.tasks), now := self._clock())
         deadline, began = now + timeout + _START_SECONDS, math.inf
         while not schedule.is_complete:
             if now >= deadline:
@@ -118,9 +121,9 @@ class Dispatcher:
                 began, deadline = now, now + timeout
             if meanwhile is not None and schedule.is_handed_out and not self.crew.is_sending:
                 meanwhile()
-                meanwhile, deadline = None, deadline + monotonic() - now
-            self._listen(min(schedule.wake_at(), deadline, now + _POLL_SECONDS) - monotonic(), plan, results)
-            now = monotonic()
+                meanwhile, deadline = None, deadline + self._clock() - now
+            self._listen(min(schedule.wake_at(), deadline, now + _POLL_SECONDS) - self._clock(), plan, results)
+            now = self._clock()
         return [results[slot] for slot in range(len(plan.tasks))]
 
     def _send(self, worker: int, slot: int | None, plan: Plan) -> None:
@@ -138,15 +141,15 @@ class Dispatcher:
 
     def _listen(self, seconds: float, plan: Plan | None, results: dict[int, bytes]) -> None:
         """Take in what happens within so many seconds. Without a plan, failures are of no step."""
-        self._schedule.excuse(monotonic() - self._listened_at)  # a long message gets on only while we listen
+        self._schedule.excuse(self._clock() - self._listened_at)  # a long message gets on only while we listen
         errors, events = [], self.crew.receive(max(seconds, 0.0))
-        self._listened_at = monotonic()
+        self._listened_at = self._clock()
         for worker, answer in events:
             error = self._bury(worker, plan) if answer is None else self._take_in(worker, answer, plan, results)
             errors += [] if error is None else [error]
         if errors:
             raise _StepFailed(errors[0])
-        for worker in () if events else self._schedule.hung(monotonic()):  # its answer may be the next event
+        for worker in () if events else self._schedule.hung(self._clock()):  # its answer may be the next event
             _logger.warning("worker %d of the pool hangs, and is replaced", worker)
             self._replace(worker)
             self._schedule.replaced(worker, has_died=False)
@@ -157,7 +160,7 @@ class Dispatcher:
         has, is_awaited, failure = self._holdings[worker], self._schedule.is_awaited(worker), answer.failure
         task, has.task = has.task, None
         has.spoiled.update(answer.spoiled)
-        slot = self._schedule.answered(worker, monotonic(), has_failed=failure is not None)
+        slot = self._schedule.answered(worker, self._clock(), has_failed=failure is not None)
         if slot is not None and answer.result is not None:
             results[slot] = answer.result
         if failure is None:

@@ -73,6 +73,15 @@ swap_contents: Callable[[Tensor, Tensor], None] = _function("_C._swap_tensor_imp
 is_alias_of: Callable[[Tensor, Tensor], bool] = _function("_C._is_alias_of", "replicas")
 """Tells whether two tensors have one storage."""
 
+_storage_use_count = _function("_C._storage_Use_Count", "moving a table in pieces")
+_storage_pointer = _attribute("_cdata", "moving a table in pieces")
+
+
+def num_users(storage: torch.UntypedStorage) -> int:
+    """Return how many tensors and storage objects have a storage."""
+    return int(_storage_use_count(_storage_pointer(storage)))
+
+
 # Autograd
 
 version_of: Callable[[Tensor], int] = _attribute("_version", "replicas and pools")
