@@ -72,6 +72,8 @@ def pytest_addoption(parser):
 def pytest_configure(config):
     # Only `local_cluster` may start Ray. With this, any other `ray.init()` joins a cluster or fails.
     os.environ["RAY_ADDRESS"] = "auto"
+    # Ray lowers the priority of its actors, so that the tests of another process would starve them.
+    os.environ["RAY_worker_niceness"] = "0"  # noqa: SIM112
     # A shell starts background jobs with SIGINT ignored; then neither we nor what we start would see Ctrl-C.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
