@@ -1,7 +1,8 @@
-"""Modules that have moved are found in every way in which programs name them, and new pickles name no inner module."""
+"""Modules that have moved are found in every way in which programs name them, and so is the source of a public name."""
 
 import inspect
 import pickle
+import re
 import subprocess
 import sys
 import typing
@@ -9,6 +10,7 @@ import typing
 import pytest
 
 import gradquorum as gq
+from tests.released import surface
 
 
 @pytest.mark.parametrize(
@@ -34,7 +36,24 @@ def test_module_that_never_was_is_not_found():
 
 
 @pytest.mark.parametrize("name", [name for name in gq.__all__ if callable(getattr(gq, name))])
-def test_public_name_pickles_by_its_public_path_and_its_annotations_resolve(name):
+def test_public_name_unpickles_by_its_public_path_and_its_annotations_resolve(name):
     thing = getattr(gq, name)
-    assert pickle.dumps(thing, protocol=0).startswith(f"cgradquorum\n{name}\n".encode())
+    public_path = f"cgradquorum\n{name}\n".encode()
+    assert pickle.loads(public_path + pickle.STOP) is pickle.loads(pickle.dumps(thing)) is thing
+    if not inspect.isclass(thing):  # tests/released keeps the modules of the classes importable.
+        assert pickle.dumps(thing, protocol=0).startswith(public_path)
     assert typing.get_type_hints(thing).keys() >= inspect.get_annotations(thing).keys()
+
+
+@pytest.mark.parametrize(
+    "module",
+    [
+        pytest.param(name, marks=[pytest.mark.frameworks] if needs else [])
+        for name, needs in surface.MODULES.items()
+        if name != "gradquorum.torch.optim"
+    ],
+)
+def test_source_of_every_public_class_and_function_is_found(module):
+    for thing in surface.public_objects(module).values():
+        if inspect.isclass(thing) or inspect.isfunction(thing):
+            assert re.search(rf"^(class|def) {thing.__name__}\b", inspect.getsource(thing), re.MULTILINE)

@@ -79,10 +79,11 @@ def install_aliases() -> None:
 
 
 def set_public_module(package: str, things: Iterable[Any]) -> None:
-    """Let classes and functions name the package that exports them, in tracebacks and pickles, wherever they move.
+    """Let functions name the package that exports them, so that their pickles load wherever they move.
 
+    Classes keep their own module: `inspect.getsource`, and with it IPython and TorchScript, looks for them in its file.
     Only for packages above the defining module: pickling by name needs the package to be loaded.
     """
     for thing in things:
-        if callable(thing):
+        if callable(thing) and not isinstance(thing, type):
             thing.__module__ = package
