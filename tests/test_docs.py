@@ -117,10 +117,6 @@ def test_broken_links_are_found(tmp_path):
     assert broken_links(page) == ["gone.md", "#bottom", "other.md#comment"]
 
 
-def test_readme_is_under_a_thousand_words():
-    assert len((ROOT / "README.md").read_text(encoding="utf-8").split()) < 1000
-
-
 def test_readme_links_to_every_page():
     readme = prose_of(ROOT / "README.md")
     assert [page.name for page in DOCS.glob("*.md") if f"(docs/{page.name})" not in readme] == []

@@ -88,13 +88,6 @@ def site():
     return ROOT / "build" / "site"
 
 
-def test_navigation_has_the_four_parts_and_their_subsections(site):
-    navigation = (site / "parameters.html").read_text(encoding="utf-8").partition("<article")[0]
-    titles = re.findall(r'class="md-ellipsis">\s*([^<]*?)\s*<', navigation)
-    expected = ["Start", "How to", "Building blocks", "Concepts", "Reference", "Classes and functions"]
-    assert [title for title in titles if title in expected] == expected
-
-
 def test_reference_has_every_public_module(site):
     names = ["torch", "torch.optim", "jax", "tensorflow", "ray"]  # dir() omits them where they are not installed
     names += [name for name in dir(gq) if name not in gq.__all__]

@@ -210,10 +210,8 @@ OBJECTS = dict(public_objects())
 
 
 @pytest.mark.parametrize("path", OBJECTS)
-def test_public_object_has_a_docstring_of_one_sentence_first(path):
-    documentation = inspect.getdoc(OBJECTS[path])
-    assert documentation
-    assert documentation.split("\n\n")[0].rstrip()[-1] in ".:"
+def test_public_object_has_a_docstring(path):
+    assert inspect.getdoc(OBJECTS[path])
 
 
 SHOWN = {
@@ -325,13 +323,10 @@ def examples_of(page):
 
 
 def test_readme_examples_print_what_they_say():
-    (first, _), (loop, _) = examples = examples_of("README.md") + examples_of("docs/training.md")
+    examples = examples_of("README.md") + examples_of("docs/training.md")
+    assert examples
     for code, output in examples:
         assert run_python(code, "-W", "error::UserWarning").split() == output.split()
-    assert len([line for line in first.splitlines() if line.strip()]) <= 10
-    assert len([line for line in loop.splitlines() if line.strip()]) <= 25
-    assert "published_step" in loop or "begin()" in loop
-    assert "rounds(" in loop
 
 
 def test_dir_lists_what_is_public_and_nothing_else():

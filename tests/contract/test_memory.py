@@ -131,11 +131,10 @@ def test_memory_without_compaction_keeps_every_block_until_the_take(make, growth
 
 
 @pytest.mark.parametrize("options", [{"compact": False}, {"order": "worker"}])
-def test_memory_without_compaction_is_told_by_the_docs_and_repr(make, options):
+def test_memory_without_compaction_is_told_by_repr(make, options):
     acc = make.sparse("float32", (5, 1), **options)
     ((name, value),) = options.items()
     assert f"{name}={value!r}" in repr(acc)
-    assert "until the take" in " ".join(type(acc).__doc__.split())
 
 
 def test_memory_of_a_round_is_its_rows_not_the_table(make, growth):

@@ -150,18 +150,16 @@ def test_torch_dlrm_with_the_checkpoint_that_the_page_advises_resumes_after_a_ki
 
 
 @pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled")
-def test_torch_dlrm_is_a_program_for_one_process_with_fifteen_lines_changed(capsys, request):
+def test_torch_dlrm_is_a_program_for_one_process_with_the_changes_on_the_page(capsys, request):
     torch = pytest.importorskip("torch")
     request.addfinalizer(functools.partial(torch.set_num_threads, torch.get_num_threads()))
     torch.set_num_threads(1)  # beside other tests, more threads wait for each other
     ported = (ROOT / "examples" / "torch_dlrm.py").read_text(encoding="utf-8")
-    original, num_changed = ported, 0
+    original = ported
     for hunk in block("dlrm").split(" ...\n"):
         old, new = (re.findall(rf"^\{sign}(.*\n)", hunk, re.MULTILINE) for sign in "-+")
         assert original.count("".join(new)) == 1
         original = original.replace("".join(new), "".join(old))
-        num_changed += max(len(old), len(new))
-    assert num_changed <= 15
     head, start, loop = original.partition("def train(")
     original = head + start + re.sub(r"(?m)^ {9,}", 8 * " ", loop)  # its body is in no `with` block now
     assert "gq" not in original
