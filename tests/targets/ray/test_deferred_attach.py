@@ -15,7 +15,7 @@ def test_handle_that_fails_to_attach_later_says_why_when_it_is_used_and_counts_a
         may_end.wait(60)
         raise gq.ClosedError("no such round")
 
-    monkeypatch.setattr(unpickling, "_held_lock", lambda: lock)
+    monkeypatch.setattr(unpickling, "held_unpickling_lock", lambda: lock)
     monkeypatch.setattr(unpickling, "_WAIT_SECONDS", 0.0)
     with lock:
         acc = gq.SparseConditionalAccumulator("float32", target=unpickling.attach_unpickled(attach, "ray", "emb"))

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from gradquorum.core.errors import GradQuorumError, UnavailableError
+from gradquorum.targets.ray._compat import implicit_resources, without_init
 
 PREFIX = "gradquorum:"
 """Of the names and the namespaces of our actors."""
@@ -27,11 +28,9 @@ def placed(strategy: object, resources: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options of an actor that requires these custom resources, and is placed by a strategy.
 
     Ray ignores the strategy of an actor that requires nothing, and picks a node at random. So each requires a trace of
-    an implicit resource, which all nodes have and no other program needs.
+    an implicit resource.
     """
-    from ray._raylet import IMPLICIT_RESOURCE_PREFIX
-
-    return {"scheduling_strategy": strategy, "resources": {f"{IMPLICIT_RESOURCE_PREFIX}gradquorum": 1e-4, **resources}}
+    return {"scheduling_strategy": strategy, "resources": {**implicit_resources(), **resources}}
 
 
 def connected_ray() -> Any:
@@ -53,11 +52,6 @@ def connected_ray() -> Any:
         except (ConnectionError, RuntimeError) as error:
             raise UnavailableError(f"target='ray': there is no Ray cluster: {error}") from error
     return ray
-
-
-def without_init(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a function of Ray's without the wrapper that calls `ray.init` when Ray is not connected."""
-    return getattr(function, "__wrapped__", function)
 
 
 def runtime_context() -> Any:
@@ -120,15 +114,3 @@ def find_actor(name: str) -> Any:
         return None
     except (AttributeError, ray.exceptions.RaySystemError) as error:
         raise shut_down_error() from error
-
-
-def is_running(actor: Any) -> bool:
-    """Return whether Ray has placed and started an actor. It has no public way to tell without its dashboard."""
-    from ray._private import state
-
-    return bool(state.actors(actor_id(actor)).get("State") == "ALIVE")
-
-
-def actor_id(actor: Any) -> str | None:
-    """Return the id of an actor, which a restart keeps and a successor of the same name does not; None for None."""
-    return None if actor is None else str(actor._actor_id.hex())

@@ -17,6 +17,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from gradquorum.targets.ray._compat import loopback_only
+
 
 @contextlib.contextmanager
 def local_cluster(**options: Any) -> Iterator[Any]:
@@ -41,8 +43,6 @@ def local_cluster(**options: Any) -> Iterator[Any]:
 @contextlib.contextmanager
 def confined() -> Iterator[None]:
     """Keep every Ray node that the block starts on this machine, through the environment that its processes inherit."""
-    from ray._private import ray_constants
-
     environment = {
         "HOME": _home(),
         "PYTHONUSERBASE": site.getuserbase(),  # packages installed with --user are found through the real home
@@ -50,16 +50,14 @@ def confined() -> Iterator[None]:
         "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # despite its name, on Linux too: use the loopback address
     }
     before = {name: os.environ[name] for name in environment if name in os.environ}
-    was_enabled = ray_constants.ENABLE_RAY_CLUSTER  # the last variable, as this process read it when it imported Ray
-    try:
-        os.environ.update(environment)
-        ray_constants.ENABLE_RAY_CLUSTER = False
-        yield
-    finally:
-        ray_constants.ENABLE_RAY_CLUSTER = was_enabled
-        for name in environment:
-            os.environ.pop(name, None)
-        os.environ.update(before)
+    with loopback_only():
+        try:
+            os.environ.update(environment)
+            yield
+        finally:
+            for name in environment:
+                os.environ.pop(name, None)
+            os.environ.update(before)
 
 
 @functools.cache

@@ -15,7 +15,8 @@ from gradquorum.core.host.reducers import make_reducers
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.values.norms import Norm, p_norm
 from gradquorum.tables.table_set import norm_of, split
-from gradquorum.targets.ray.cluster import actor_id, find_actor, runtime_context
+from gradquorum.targets.ray._compat import actor_id
+from gradquorum.targets.ray.cluster import find_actor, runtime_context
 from gradquorum.targets.ray.protocol.codec import unpack_plans, unpack_rows
 from gradquorum.targets.ray.protocol.messages import Entry, Failure, Key, Plan, RollbackPoint, Rows, Stamp, Void
 from gradquorum.targets.ray.protocol.parameters import Order, TableStatus, Version

@@ -11,7 +11,8 @@ from typing import Any, Protocol, TypeVar, TypeVarTuple, cast
 
 from gradquorum.core.errors import ClosedError, GradQuorumError, ResourceExhaustedError, UnavailableError
 from gradquorum.core.system.clock import monotonic
-from gradquorum.targets.ray.cluster import connection, runtime_context, shut_down_error, without_init
+from gradquorum.targets.ray._compat import without_init
+from gradquorum.targets.ray.cluster import connection, runtime_context, shut_down_error
 from gradquorum.targets.ray.protocol.messages import Failure
 
 T = TypeVar("T")

@@ -20,17 +20,16 @@ from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.system.threads import Daemon, KeyLocks
+from gradquorum.targets.ray._compat import actor_id, without_init
 from gradquorum.targets.ray.client.calls import Caller, future_of, raise_unless_lost
 from gradquorum.targets.ray.client.in_flight import InFlight
 from gradquorum.targets.ray.cluster import (
     ACTOR_OPTIONS,
-    actor_id,
     actor_name,
     find_actor,
     placed,
     runtime_context,
     shut_down_error,
-    without_init,
 )
 from gradquorum.targets.ray.protocol.messages import Abandoned, Opened, Published, Resumed, Stamp, Void
 

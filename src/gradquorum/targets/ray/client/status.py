@@ -11,7 +11,8 @@ from typing import Any
 
 from gradquorum.core.errors import GradQuorumError, UnavailableError
 from gradquorum.core.system.clock import Deadline
-from gradquorum.targets.ray.cluster import PREFIX, without_init
+from gradquorum.targets.ray._compat import without_init
+from gradquorum.targets.ray.cluster import PREFIX
 from gradquorum.targets.status import Status
 
 _ANSWER_SECONDS = 3.0

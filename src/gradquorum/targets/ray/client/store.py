@@ -39,11 +39,12 @@ from gradquorum.tables.table import Part
 from gradquorum.tables.table_set import TableSet, Wanted
 from gradquorum.tables.view import Rows
 from gradquorum.targets.interface import AbstractTarget
+from gradquorum.targets.ray._compat import actor_id
 from gradquorum.targets.ray.client.calls import Caller, raise_unless_lost
 from gradquorum.targets.ray.client.reader import Placement, ShardReader
 from gradquorum.targets.ray.client.session import Client, release_later
 from gradquorum.targets.ray.client.take import Taker
-from gradquorum.targets.ray.cluster import actor_id, shard_name
+from gradquorum.targets.ray.cluster import shard_name
 from gradquorum.targets.ray.protocol.messages import Published, Void
 from gradquorum.targets.ray.protocol.parameters import Layout, MemberStep, TableStatus, Version
 from gradquorum.targets.ray.protocol.sharding import dense_shard

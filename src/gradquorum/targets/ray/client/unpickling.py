@@ -8,13 +8,13 @@ and the one that unpickles waits for it without the lock, and not for long.
 from __future__ import annotations
 
 import concurrent.futures
-import sys
 import threading
 from collections.abc import Callable
 from typing import Any
 
 from gradquorum.core.system.threads import Daemon
 from gradquorum.targets.interface import AbstractTarget
+from gradquorum.targets.ray._compat import held_unpickling_lock
 
 _WAIT_SECONDS = 2.0
 """How long unpickling waits: only a handle that has attached keeps its round open when its sender closes."""
@@ -22,7 +22,7 @@ _WAIT_SECONDS = 2.0
 
 def attach_unpickled(attach: Callable[[], AbstractTarget], address: Any, shared_name: str) -> Any:
     """Return what `attach` returns, or raise what it raises; a `PendingTarget` if Ray cannot wait for that."""
-    lock = _held_lock()
+    lock = held_unpickling_lock()
     if lock is None:
         return attach()
     attached: concurrent.futures.Future[AbstractTarget] = concurrent.futures.Future()
@@ -40,15 +40,6 @@ def attach_unpickled(attach: Callable[[], AbstractTarget], address: Any, shared_
     if ended.wait_for(attached.done, _WAIT_SECONDS):
         return attached.result()
     return PendingTarget(attached, address, shared_name)
-
-
-def _held_lock() -> Any:
-    """Return the lock under which Ray unpickles if this thread holds it, else None. It has no public name."""
-    try:
-        lock = sys.modules["ray._private.worker"].global_worker.function_actor_manager.lock
-        return lock if lock._is_owned() else None
-    except (KeyError, AttributeError):
-        return None
 
 
 @AbstractTarget.register

@@ -11,11 +11,11 @@ from typing import Any
 
 from gradquorum.core.errors import InvalidArgumentError, UnavailableError
 from gradquorum.core.inputs.specs import RoundSpec
+from gradquorum.targets.ray._compat import may_be_running
 from gradquorum.targets.ray.cluster import (
     ACTOR_OPTIONS,
     actor_name,
     find_actor,
-    is_running,
     placed,
     runtime_context,
     shard_name,
@@ -79,5 +79,5 @@ def _kill_orphans(shared_name: str, coordinator_id: str) -> None:
     for one in listed:
         match = pattern.fullmatch(one["name"])
         orphan = find_actor(shared_name + match[1]) if match and match[2] != coordinator_id else None
-        if orphan is not None and not is_running(orphan):
+        if orphan is not None and not may_be_running(orphan):
             ray.kill(orphan)

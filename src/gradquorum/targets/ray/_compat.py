@@ -1,0 +1,99 @@
+"""Every private name of Ray that the package uses, and what needs it.
+
+A new release of Ray may drop any of them. Each is looked up when it is used, so only what needs it is lost. If we can
+do without that, a warning says so; if not, `ImportError` is raised.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import pkgutil
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any
+
+_logger = logging.getLogger("gradquorum")
+_warned: set[str] = set()
+
+
+def _missing(name: str, needed_by: str) -> ImportError:
+    import ray
+
+    return ImportError(
+        f"{needed_by}: expected a Ray that has {name}, got {ray.__version__}, which lacks it; upgrade gradquorum, or "
+        "install an earlier Ray"
+    )
+
+
+def _required(path: str, needed_by: str) -> Any:
+    """Return what a path of the form ``module:attribute`` names."""
+    try:
+        return pkgutil.resolve_name(path)
+    except (ImportError, AttributeError):
+        raise _missing(path.replace(":", "."), needed_by) from None
+
+
+def _optional(path: str, consequence: str) -> Any:
+    """Return what a path names. If it is missing, log the consequence once, and return None."""
+    try:
+        return _required(path, consequence)
+    except ImportError as error:
+        if path not in _warned:
+            _warned.add(path)
+            _logger.warning("%s", error)
+        return None
+
+
+def implicit_resources() -> dict[str, float]:
+    """Return a trace of a resource that all nodes have, and that no other program needs."""
+    prefix = _optional("ray._raylet:IMPLICIT_RESOURCE_PREFIX", "actors are placed on random nodes")
+    if prefix is None:
+        return {}
+    return {f"{prefix}gradquorum": 1e-4}
+
+
+def without_init(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a function of Ray's without the wrapper, if any, that calls `ray.init` when Ray is not connected."""
+    return getattr(function, "__wrapped__", function)
+
+
+def actor_id(actor: Any) -> str | None:
+    """Return the id of an actor, which a restart keeps and a successor of the same name does not; None for None."""
+    if actor is None:
+        return None
+    try:
+        return str(actor._actor_id.hex())
+    except AttributeError:
+        raise _missing("ActorHandle._actor_id", "target='ray'") from None
+
+
+def may_be_running(actor: Any) -> bool:
+    """Return False if Ray has not placed and started an actor. The public way to tell needs Ray's dashboard."""
+    describe = _optional("ray._private.state:actors", "shards that were never placed are not removed")
+    return describe is None or describe(actor_id(actor)).get("State") == "ALIVE"
+
+
+def held_unpickling_lock() -> Any:
+    """Return the lock under which Ray unpickles if this thread holds it, else None."""
+    ray = sys.modules.get("ray")
+    if ray is None or not ray.is_initialized():
+        return None
+    lock = _optional(
+        "ray._private.worker:global_worker.function_actor_manager.lock", "a handle that a task returns may hang ray.get"
+    )
+    if hasattr(lock, "_is_owned") and lock._is_owned():
+        return lock
+    return None
+
+
+@contextlib.contextmanager
+def loopback_only() -> Iterator[None]:
+    """Have this process give Ray's nodes the loopback address. Ray read the variable for that when it was imported."""
+    was_enabled = _required("ray._private.ray_constants:ENABLE_RAY_CLUSTER", "local_cluster")
+    constants: Any = sys.modules["ray._private.ray_constants"]
+    try:
+        constants.ENABLE_RAY_CLUSTER = False
+        yield
+    finally:
+        constants.ENABLE_RAY_CLUSTER = was_enabled

@@ -1,0 +1,60 @@
+"""A Ray that lacks a private name loses only what needs it, and says so. Uses Ray's module, but no cluster."""
+
+import os
+import re
+from pathlib import Path
+
+import pytest
+
+import gradquorum as gq
+from gradquorum.targets.ray import _compat, cluster
+from gradquorum.targets.ray.local_cluster import local_cluster
+
+
+@pytest.fixture
+def ray(monkeypatch):
+    ray = pytest.importorskip("ray")
+    monkeypatch.setattr(ray, "init", lambda *_, **__: pytest.fail("ray.init was called"))
+    monkeypatch.setattr(ray, "shutdown", lambda: None)  # Other tests may be sharing a cluster.
+    monkeypatch.setattr(ray, "is_initialized", lambda: True)
+    monkeypatch.setattr(_compat, "_warned", set())
+    return ray
+
+
+@pytest.mark.frameworks
+@pytest.mark.parametrize(
+    ("name", "use", "expected"),
+    [
+        ("ray._raylet.IMPLICIT_RESOURCE_PREFIX", lambda: cluster.placed("SPREAD", {"a": 1})["resources"], {"a": 1}),
+        ("ray._private.state.actors", lambda: _compat.may_be_running(object()), True),
+        ("ray._private.worker.global_worker.function_actor_manager.lock", _compat.held_unpickling_lock, None),
+    ],
+    ids=["resource", "state", "lock"],
+)
+def test_missing_name_that_we_can_do_without_is_logged_once(ray, monkeypatch, caplog, name, use, expected):
+    with monkeypatch.context() as patch:
+        patch.delattr(name)
+        assert [use(), use()] == [expected, expected]
+    (message,) = caplog.messages
+    assert f"expected a Ray that has {name}, got {ray.__version__}" in message
+
+
+@pytest.mark.frameworks
+def test_local_cluster_that_cannot_be_kept_on_loopback_does_not_start(ray, monkeypatch):
+    monkeypatch.delattr("ray._private.ray_constants.ENABLE_RAY_CLUSTER")
+    before = dict(os.environ)
+    with pytest.raises(ImportError, match=r"local_cluster: .*ENABLE_RAY_CLUSTER"), local_cluster():
+        pass
+    assert os.environ == before
+
+
+@pytest.mark.frameworks
+def test_handle_without_an_id_is_named(ray):
+    with pytest.raises(ImportError, match=r"expected a Ray that has ActorHandle\._actor_id"):
+        _compat.actor_id(object())
+
+
+def test_no_other_module_uses_a_private_name_of_ray():
+    private = re.compile(r"(?<![\w.])ray\._[a-z]|\._actor_id\b")
+    files = Path(gq.__file__).parent.rglob("*.py")
+    assert [file for file in files if private.search(file.read_text(encoding="utf-8"))] == [Path(_compat.__file__)]
