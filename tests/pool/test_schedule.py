@@ -139,3 +139,23 @@ def test_each_slot_gets_one_result_whatever_happens(num_workers, events):
             busy.pop(which % num_workers, None)
             schedule.replaced(which % num_workers, has_died=True)
     assert sorted(results) == [0, 1, 2]
+
+
+@pytest.mark.parametrize(("first_seconds", "later_seconds", "restarts"), [(12, 12, 1), (100, 100, 1), (0.25, 30, 3)])
+def test_l6_replacement_whose_first_batch_is_slow_rejoins(first_seconds, later_seconds, restarts):
+    schedule = Schedule(2)
+    warm_up = {0: first_seconds, 1: first_seconds}
+    done_at = {}
+    for tick in range(2000):
+        now = tick / 4
+        for worker in [worker for worker, moment in done_at.items() if moment <= now]:
+            schedule.answered(worker, done_at.pop(worker))
+        for worker in [1] if now == 200 else schedule.hung(now):
+            schedule.replaced(worker, has_died=now == 200)
+            done_at.pop(worker, None)
+            warm_up[worker] = later_seconds
+        if schedule.is_complete:
+            schedule.begin(2, now)
+        for worker, slot in schedule.hand_out(now):
+            done_at[worker] = now if slot is None else now + warm_up.pop(worker, 0.25)
+    assert schedule.stats()[1].restarts == restarts

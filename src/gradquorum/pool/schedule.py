@@ -68,6 +68,10 @@ class Schedule:
         self._own_times = [deque[float](maxlen=31) for _ in range(num_workers)]
         self._batches, self._repeats, self._restarts = Counter[int](), Counter[int](), Counter[int]()
         self._early_deaths = Counter[int]()
+        self._longest = 0.0
+        """The time of the slowest batch ever. A new worker may need as long again, for example to compile."""
+        self._hangs = Counter[int]()
+        """How often each worker has been replaced as hung since its last result. Each time doubles its limit."""
         self._open: dict[int, set[int]] = {}
         """The slots without a result, and who works on each."""
         self.begin(0, 0.0)
@@ -116,7 +120,8 @@ class Schedule:
 
     def _write_off(self, workers: set[int], now: float) -> None:
         for worker in workers:
-            self._hung_at[worker] = now + max(_HUNG_SECONDS, 10 * max(self._times, default=0))
+            limit = max(_HUNG_SECONDS, 10 * max(self._times, default=0), 3 * self._longest)
+            self._hung_at[worker] = now + limit * 2 ** self._hangs[worker]
 
     def hand_out(self, now: float) -> list[tuple[int, int | None]]:
         """Return workers, each with the slot that it is to run now, or with None if it is to be prepared."""
@@ -183,6 +188,8 @@ class Schedule:
         if has_failed:
             return None
         self._early_deaths.clear()
+        self._hangs[worker] = 0
+        self._longest = max(self._longest, now - work.began)
         self._times.append(now - work.began)
         self._own_times[worker].append(now - work.began)
         if not is_awaited:
@@ -195,7 +202,8 @@ class Schedule:
         """Take note that a new worker has the number of one that died or was stopped; return a reason to give up."""
         is_awaited = worker in self._working and self.is_awaited(worker)
         work = self._working.pop(worker, None)
-        self._hung_at.pop(worker, None)
+        if self._hung_at.pop(worker, None) is not None and not has_died:
+            self._hangs[worker] += 1
         self._restarts[worker] += 1
         if has_died:  # others may have died with it: they must not be held against the next batch that they get
             self.prepare_again()
