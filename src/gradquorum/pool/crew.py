@@ -71,4 +71,5 @@ def worker_environment(num_threads: int) -> dict[str, str]:
     hash_seed = os.environ.get("PYTHONHASHSEED", "")
     threads = dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"), str(num_threads))
     allocator = {name: os.environ.get(name, value) for name, value in _ALLOCATOR.items()}
-    return {"PYTHONHASHSEED": hash_seed if hash_seed.isdecimal() else "0", **threads, **allocator}
+    binding = {"OMP_PROC_BIND": "false"}  # Each worker's OpenMP would bind it to the same first core.
+    return {"PYTHONHASHSEED": hash_seed if hash_seed.isdecimal() else "0", **threads, **allocator, **binding}

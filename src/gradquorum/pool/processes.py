@@ -14,6 +14,7 @@ import weakref
 from collections.abc import Mapping, Sequence
 
 from gradquorum.core.errors import GradQuorumError
+from gradquorum.core.system.cores import BINDING_VARIABLES, unbound
 from gradquorum.pool.crew import AbstractCrew, Events
 from gradquorum.pool.pickling import decode, encode
 from gradquorum.pool.template import LENGTH, ORDER
@@ -49,7 +50,8 @@ class _Template:
     def __init__(self, modules: Sequence[str], environment: Mapping[str, str]) -> None:
         (self._control, control), (self._lifeline, lifeline) = _socket_pair(socket.SOCK_SEQPACKET), _socket_pair()
         self._control.settimeout(_TEMPLATE_SECONDS)
-        with control, lifeline:
+        inherited = {name: value for name, value in os.environ.items() if name not in BINDING_VARIABLES}
+        with control, lifeline, unbound():
             arguments = control.fileno(), lifeline.fileno(), list(modules)
             code = (
                 f"import sys; sys.path[:] = {_path()!r}; from gradquorum.pool.template import main; main{arguments!r}"
@@ -57,7 +59,7 @@ class _Template:
             self._process = subprocess.Popen(
                 [sys.executable, *(["-" + "O" * sys.flags.optimize] if sys.flags.optimize else []), "-c", code],
                 stdin=subprocess.DEVNULL,
-                env={**os.environ, **environment},
+                env={**inherited, **environment},
                 pass_fds=arguments[:2],
                 process_group=0,  # so that Ctrl-C in a terminal reaches only the chief
             )

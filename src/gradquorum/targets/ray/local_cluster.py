@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from gradquorum.core.system.cores import unbound
 from gradquorum.targets.ray._compat import loopback_only
 
 
@@ -33,7 +34,7 @@ def local_cluster(**options: Any) -> Iterator[Any]:
     import ray
 
     try:
-        with confined():
+        with confined(), unbound():
             ray.init(address="local", include_dashboard=False, log_to_driver=False, **options)
         yield ray
     finally:

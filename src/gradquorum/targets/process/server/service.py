@@ -16,6 +16,7 @@ from multiprocessing import util
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.system.background import background
 from gradquorum.core.system.clock import monotonic
+from gradquorum.core.system.cores import unbound
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.system.threads import Daemon, SignalSafeEvent, after_other_threads
 from gradquorum.targets.process.protocol import reentrancy
@@ -98,9 +99,10 @@ class Service:
             works = [(self._accept, "accept"), (self._send_heartbeats, "heartbeat")]
             if self._checkpoints is not None:
                 works.append((self._save_periodically, "checkpoint"))
-            for work, name in works:
-                self._thread(work, name).start()
-            background.start()
+            with unbound():
+                for work, name in works:
+                    self._thread(work, name).start()
+                background.start()
         except BaseException:
             self.close()
             raise

@@ -1,0 +1,36 @@
+"""The cores of this process. With ``OMP_PROC_BIND`` and its like, OpenMP binds the main thread to just one of them."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import re
+import sys
+from collections.abc import Iterator
+
+BINDING_VARIABLES = "OMP_PROC_BIND", "OMP_PLACES", "GOMP_CPU_AFFINITY", "KMP_AFFINITY"
+
+
+@contextlib.contextmanager
+def unbound() -> Iterator[None]:
+    """Give this thread the cores of all OpenMP's places for a block. Threads and processes started in it keep them."""
+    with contextlib.ExitStack() as stack:
+        if sys.platform == "linux" and any(name in os.environ for name in BINDING_VARIABLES):
+            bound = os.sched_getaffinity(0)
+            stack.callback(os.sched_setaffinity, 0, bound)
+            os.sched_setaffinity(0, bound.union(_cores_of_places()))
+        yield
+
+
+def _cores_of_places() -> Iterator[int]:
+    """Ask each OpenMP that is loaded. Its places lie within the cores that `taskset` or a scheduler has allowed."""
+    with open("/proc/self/maps", errors="surrogateescape") as maps:
+        paths = set(re.findall(r"/.*/lib[gi]?omp[^/\n]*$", maps.read(), re.MULTILINE))
+    for path in paths:
+        with contextlib.suppress(OSError, AttributeError):  # The file is gone, or is another library.
+            openmp = ctypes.CDLL(path)
+            for place in range(openmp.omp_get_num_places()):
+                cores = (ctypes.c_int * openmp.omp_get_place_num_procs(place))()
+                openmp.omp_get_place_proc_ids(place, cores)
+                yield from cores
