@@ -31,6 +31,8 @@ R = TypeVar("R")
 
 _CLOCK, _EVICT_AFTER, _DISTRIBUTION, _KEY, _ARGUMENTS = range(key_index.NUM_WORDS, key_index.NUM_WORDS + 5)
 """The file's words: all that a reader in another process needs. There are two arguments."""
+_NUM_WRITES = _ARGUMENTS + 2
+"""The word that counts the writes that have begun."""
 _NEVER = -(2**63)
 
 
@@ -62,13 +64,26 @@ class KeyedTable(AbstractTable):
         handle: by which another process of this machine makes a table that reads this one.
     """
 
-    def __init__(self, layout: TableLayout, engine: AbstractEngine, handle: MemoryHandle | None = None) -> None:
-        """Make an empty table, or with a `handle` one that reads another's; that needs only the spec of the layout."""
+    def __init__(
+        self,
+        layout: TableLayout,
+        engine: AbstractEngine,
+        handle: MemoryHandle | None = None,
+        *,
+        is_shared: bool = False,
+    ) -> None:
+        """Make an empty table, or with a `handle` one that reads another's; that needs only the spec of the layout.
+
+        A forked child follows a table that `is_shared`. It can read any other only until the parent writes to it.
+        """
         super().__init__(layout, engine)
         self._file = GrowingFile(handle)
         self.handle, self._words, self._writer = self._file.handle, self._file.words, 0 if handle else os.getpid()
         self._index, self._widths = KeyIndex(self._file, engine, is_new=handle is None), layout.widths
         self._num_announced = 0
+        self._is_shared = is_shared or handle is not None
+        self._num_writes = 0
+        """The writes that have ended; in a forked child, those that had ended at the fork."""
         if layout.keying is not None and handle is None:
             self.clear(layout.keying)
 
@@ -104,12 +119,23 @@ class KeyedTable(AbstractTable):
 
     # Reading
 
+    def _unless_overtaken(self, result: R) -> R:
+        """Return what has just been read, unless this is a forked child whose parent has written since the fork."""
+        if not self._is_shared and os.getpid() != self._writer:
+            self._engine.fence()
+            if self._words[_NUM_WRITES] != self._num_writes:
+                raise ClosedError(
+                    "expected a keyed table as it was when this child was forked, got one that the parent has changed "
+                    "since the fork; give the child a state_dict() or a copy.deepcopy() that was made before"
+                )
+        return result
+
     def _read(self, read: Callable[[], R]) -> R:
         """Repeat a read until no entry or slot has been used again during it."""
         while True:
             version, result = self._index.version, read()
             if version == self._index.version:
-                return result
+                return self._unless_overtaken(result)
 
     def _gather(self, places: Ints) -> NDArray[Any]:
         """Return the rows of places, and zeros for those that have none."""
@@ -165,7 +191,12 @@ class KeyedTable(AbstractTable):
             raise ClosedError("a keyed table is changed only by the process that made it, and this is another; copy it")
         with HeldSignals() as signals:
             signals.hold()
-            yield
+            self._words[_NUM_WRITES] += 1
+            self._engine.fence()
+            try:
+                yield
+            finally:
+                self._num_writes += 1
 
     def reserve(self, count: int) -> None:
         with self._writing():
@@ -234,17 +265,19 @@ class KeyedTable(AbstractTable):
                 yield {"ids": ids[at], "last": last[at], **{name: array[places[at]] for name, array in columns}}
             if (at := places < 0).any():
                 yield {"ids": ids[at], "last": last[at], "counts": -places[at]}
+        self._unless_overtaken(None)
 
     def export_pending(self) -> dict[str, Ints]:
         """Return as one part, by ascending id, the ids that wait for a row."""
         ids, last, places = self._ascending(self._oldest(), pending=True)
-        return {"ids": ids, "last": last, "counts": -places}
+        return self._unless_overtaken({"ids": ids, "last": last, "counts": -places})
 
     def export_state(self) -> dict[str, NDArray[Any]]:
         """Return the ascending `ids` that have a row, and copies of their optimizer's state by column."""
         ids, _, places = self._ascending(self._oldest())
         _, *state = zip(self._widths, self._columns(), strict=True)
-        return {"ids": ids.copy(), **{name: self._engine.gather_rows(array, places, 1) for name, array in state}}
+        columns = {name: self._engine.gather_rows(array, places, 1) for name, array in state}
+        return self._unless_overtaken({"ids": ids.copy(), **columns})
 
     def restore_state(self, part: Mapping[str, NDArray[Any]]) -> None:
         """Copy in what `export_state` has given, for the ids that have a row now."""

@@ -30,7 +30,11 @@ class TableSet(dict[str, AbstractTable]):
         """Make new tables; or take the given `memory` for the rows of each, which for a keyed one is its `handle`."""
         engine, self._num_threads = get_engine(options.engine), options.num_threads
         for name, layout in layouts.items():
-            self[name] = (KeyedTable if layout.spec.is_keyed else Table)(layout, engine, (memory or {}).get(name))
+            given = (memory or {}).get(name)
+            if layout.spec.is_keyed:
+                self[name] = KeyedTable(layout, engine, given, is_shared=True)
+            else:
+                self[name] = Table(layout, engine, given)
 
     def keyed(self, name: str) -> KeyedTable:
         """Return a table that is known to be keyed."""

@@ -5,20 +5,18 @@ They lie far apart in one sparse memory file. Only the part of each that is in u
 
 from __future__ import annotations
 
-import ctypes
-import functools
 import math
 import mmap
 import os
 import resource
 import sys
-import weakref
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.errors import GradQuorumError, ResourceExhaustedError
+from gradquorum.core.system import pages
 from gradquorum.core.system.memfd import MemoryFile, MemoryHandle, make_sealed
 from gradquorum.core.system.memory import LARGE_BYTES, available_bytes
 
@@ -26,17 +24,6 @@ _REGION_BYTES = 1 << 44
 _NUM_REGIONS = 16
 _STEP_BYTES = 1 << 22
 """The most that is reserved beyond what was asked for."""
-_PUNCH_HOLE = 3
-"""FALLOC_FL_PUNCH_HOLE with FALLOC_FL_KEEP_SIZE, which the `os` module lacks."""
-
-
-@functools.cache
-def _libc() -> Any:
-    """`mmap.mmap` would keep a descriptor open for each array."""
-    libc, size = ctypes.CDLL(None, use_errno=True), ctypes.c_size_t
-    libc.mmap.restype, libc.mmap.argtypes = ctypes.c_ssize_t, [size, size, *[ctypes.c_int] * 3, ctypes.c_int64]
-    libc.munmap.argtypes, libc.fallocate.argtypes = [size, size], [*[ctypes.c_int] * 2, *[ctypes.c_int64] * 2]
-    return libc
 
 
 class GrowingFile:
@@ -84,14 +71,13 @@ class GrowingFile:
             self._arrays[region] = array
         return array[:length]
 
-    def _map(self, region: int, num_bytes: int) -> Any:
-        rights, offset = mmap.PROT_READ | mmap.PROT_WRITE, (region + 1) * _REGION_BYTES
-        start = _libc().mmap(0, num_bytes, rights, mmap.MAP_SHARED, self._descriptor, offset)
-        if start == -1:
-            raise ResourceExhaustedError("a keyed table has no address space to grow (ulimit -v); nothing has changed")
-        memory = (ctypes.c_char * num_bytes).from_address(start)
-        weakref.finalize(memory, _libc().munmap, start, num_bytes).atexit = False
-        return memory
+    def _map(self, region: int, num_bytes: int) -> pages.Bytes:
+        try:
+            return pages.map_file(self._descriptor, (region + 1) * _REGION_BYTES, num_bytes)
+        except ResourceExhaustedError:
+            raise ResourceExhaustedError(
+                "a keyed table has no address space to grow (ulimit -v); nothing has changed"
+            ) from None
 
     def reserve(self, region: int, dtype: Any, row: tuple[int, ...], length: int) -> NDArray[Any]:
         """Do what `array` does, and get memory for all those rows, so that no write to them can fail.
@@ -123,4 +109,4 @@ class GrowingFile:
         """Give a region's memory back. It reads as zeros from now on, in all processes. This needs no memory."""
         self._arrays.pop(region, None)
         if self._reserved.pop(region, 0):
-            _libc().fallocate(self._descriptor, _PUNCH_HOLE, (region + 1) * _REGION_BYTES, _REGION_BYTES)
+            pages.punch_hole(self._descriptor, (region + 1) * _REGION_BYTES, _REGION_BYTES)

@@ -128,8 +128,8 @@ class MemoryFile:
         weakref.finalize(self.map, os.close, descriptor).atexit = False  # views outlive us, not the mapping
 
     @classmethod
-    def create(cls, num_bytes: int) -> MemoryFile:
-        """Make memory of zeros, at least a byte.
+    def create(cls, num_bytes: int, *, mapped_bytes: int | None = None) -> MemoryFile:
+        """Make memory of zeros, at least a byte. With `mapped_bytes`, `map` has only its beginning.
 
         Raises:
             ResourceExhaustedError: there is none of that size.
@@ -146,7 +146,7 @@ class MemoryFile:
             )
         name = f"gradquorum-{os.urandom(16).hex()}"  # by which `attach` knows it again
         num_bytes = max(num_bytes, 1)
-        return cls(make_sealed(name, num_bytes, reserve=False), name, num_bytes)
+        return cls(make_sealed(name, num_bytes, reserve=False), name, mapped_bytes or num_bytes)
 
     @classmethod
     def attach(cls, handle: MemoryHandle, num_bytes: int, *, private: bool = False) -> MemoryFile:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import itertools
 import mmap
 import os
 import weakref
@@ -19,6 +18,7 @@ import numpy as np
 import torch
 
 from gradquorum.core.system.memfd import MemoryFile, MemoryHandle
+from gradquorum.core.system.pages import whole_pages
 
 _PAGE = mmap.PAGESIZE
 _PRESENT, _SWAPPED, _OF_FILE = 4, 2, 1
@@ -34,50 +34,15 @@ class Address(NamedTuple):
     num_bytes: int
 
 
-def _whole_pages(num_bytes: int) -> int:
-    return -(-num_bytes // _PAGE) * _PAGE
-
-
-class Region:
-    """The chief's memory for one storage. It is given back to the system when neither this nor any tensor needs it."""
-
-    def __init__(self, file: MemoryFile, offset: int, num_bytes: int) -> None:
-        self.address, self._map = Address(file.handle(), len(file.map), offset, num_bytes), file.map
-        self._lease: Any = lambda: None
-        weakref.finalize(self, _free, file.map, offset, num_bytes, os.getpid()).atexit = False
-
-    @staticmethod
-    def make(sizes: Sequence[int]) -> Iterator[Region]:
-        """Yield regions of one new file, which takes memory only as they are written."""
-        offsets = [0, *itertools.accumulate(map(_whole_pages, sizes))]
-        file = MemoryFile.create(offsets[-1])
-        return (Region(file, offset, size) for offset, size in zip(offsets, sizes, strict=False))
-
-    @property
-    def is_in_use(self) -> bool:
-        """Whether any tensor has its memory."""
-        return self._lease() is not None
-
-    def fill(self, source: Any) -> Any:
-        """Copy a storage in, and return the copy."""
-        lease = np.frombuffer(self._map, np.uint8, self.address.num_bytes, self.address.offset)
-        self._lease = weakref.ref(lease)
-        weakref.finalize(lease, id, self).atexit = False  # keeps this region as long as the storage lives
-        return torch.from_numpy(lease).copy_(torch.empty(0, dtype=torch.uint8).set_(source)).untyped_storage()
-
-
-def _free(memory: mmap.mmap, offset: int, num_bytes: int, process: int) -> None:
-    if os.getpid() == process:
-        memory.madvise(mmap.MADV_REMOVE, offset, _whole_pages(num_bytes))
-
-
-def view_of(storage: Any, dtype: Any, offset: int, shape: Any, strides: Any) -> Any:
+def view_of(
+    storage: torch.UntypedStorage, dtype: torch.dtype, offset: int, shape: Sequence[int], strides: Sequence[int]
+) -> torch.Tensor:
     """Return a tensor on a storage."""
     with torch.inference_mode(False):
         return torch.empty(0, dtype=dtype, device="cpu").set_(storage, offset, shape, strides)
 
 
-def geometry_of(tensor: Any) -> tuple[Any, ...]:
+def geometry_of(tensor: torch.Tensor) -> tuple[Any, ...]:
     """Return the arguments of `view_of` after the storage."""
     return tensor.dtype, tensor.storage_offset(), tuple(tensor.shape), tensor.stride()
 
@@ -99,7 +64,7 @@ _mappings = weakref.WeakValueDictionary[str, _Mapping]()
 """By the name of the file. One job hands them on to the next, which saves a fault for each page."""
 
 
-def shared_tensor(address: Address, *geometry: Any) -> Any:
+def shared_tensor(address: Address, *geometry: Any) -> torch.Tensor:
     """Return a worker's tensor on the chief's memory."""
     mapping = _mappings.get(address.file.name) or _mappings.setdefault(address.file.name, _Mapping(address))
     memory = mapping.memory[address.offset : address.offset + address.num_bytes]
@@ -124,7 +89,7 @@ def noting_writes(addresses: Iterable[Address]) -> Iterator[list[Address]]:
         yield written
     finally:
         for address, mapping in found:
-            start, length = mapping.memory.ctypes.data + address.offset, _whole_pages(address.num_bytes)
+            start, length = mapping.memory.ctypes.data + address.offset, whole_pages(address.num_bytes)
             flags = np.frombuffer(os.pread(pagemap, length // _PAGE * 8, start // _PAGE * 8), np.uint64) >> 61
             if np.isin(flags, (_PRESENT, _SWAPPED)).any():
                 written.append(address)

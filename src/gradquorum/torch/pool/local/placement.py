@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from typing import Any
@@ -17,7 +18,8 @@ from gradquorum.pool.group_pool import drop_round, offer
 from gradquorum.pool.worker import Task
 from gradquorum.torch.gradients import take_grad
 from gradquorum.torch.modules import sparse_spec, sparse_tables
-from gradquorum.torch.pool.local.memory import Address, Region, geometry_of, noting_writes, shared_tensor, view_of
+from gradquorum.torch.pool.local.memory import Address, geometry_of, noting_writes, shared_tensor
+from gradquorum.torch.pool.local.storages import SharedStorages
 from gradquorum.torch.pool.placement import AbstractLink, AbstractPlacement, write_error
 from gradquorum.torch.weights.gradients import KeyedGradient, as_slices
 from gradquorum.torch.weights.keyed import KeyedWeight
@@ -32,12 +34,9 @@ class SharedPlacement(AbstractPlacement):
     Keyed tables are there already.
     """
 
-    def __init__(self, model: Any, num_slots: int) -> None:
+    def __init__(self, model: torch.nn.Module, num_slots: int) -> None:
         self._model, self._num_slots, self._parameters = model, num_slots, dict[str, Any]()
-        self._regions: dict[int, Region] = {}
-        """Those of the parameters, by the address of their storage in this process."""
-        self._homes: dict[str, Region] = {}
-        """The same, by parameter."""
+        self._storages = SharedStorages(functools.partial(_views_in, model))
         self._server: Server | None = None
         self._group: AccumulatorGroup | None = None
 
@@ -49,42 +48,12 @@ class SharedPlacement(AbstractPlacement):
                     f"{parameter.device}; call model.cpu(). Tables on meta need a target on Ray"
                 )
         self._parameters = dict(parameters)
-        if any(_address(one) not in self._regions for one in parameters.values() if one.numel()):
-            self._move_in()
-        self._homes = {name: self._regions[_address(one)] for name, one in parameters.items() if one.numel()}
-        if len(self._regions) > len(kept := set(self._homes.values())):
-            self._regions = {address: region for address, region in self._regions.items() if region in kept}
+        self._storages.share(parameters)
+        addresses = self._storages.addresses()
         return tuple(
-            (one.own.table.handle, one.dtype) if type(one) is KeyedWeight else (self._homes.get(name), geometry_of(one))
+            (one.own.table.handle, one.dtype) if type(one) is KeyedWeight else (addresses.get(name), geometry_of(one))
             for name, one in parameters.items()
         )
-
-    def _move_in(self) -> None:
-        """Move the storages that are new, as after ``weight.data = ...``: each to its old region, if that is free."""
-        names = {_address(one): name for name, one in self._parameters.items() if one.numel()}
-        names = {address: name for address, name in names.items() if address not in self._regions}
-        sharers, regions = self._sharers(), dict[int, Region]()
-        sizes = {address: sharers[address][0].untyped_storage().nbytes() for address in names}
-        for address, name in names.items():
-            old = self._homes.get(name)
-            if old and not old.is_in_use and old.address.num_bytes == sizes[address] and old not in regions.values():
-                regions[address] = old
-        if new := [address for address in names if address not in regions]:
-            regions.update(zip(new, Region.make([sizes[address] for address in new]), strict=True))
-        for address, region in regions.items():
-            self._regions[_rebind(sharers[address], region.fill(sharers[address][0].untyped_storage()))] = region
-
-    def _sharers(self) -> dict[int, list[Any]]:
-        """Return the parameters by storage, with the buffers and attributes that are views of them."""
-        sharers: dict[int, list[Any]] = {}
-        for parameter in self._parameters.values():
-            if parameter.numel():
-                sharers.setdefault(_address(parameter), []).append(parameter)
-        for module in self._model.modules():
-            for one in (*vars(module).values(), *module.buffers(recurse=False)):
-                if _is_view(one) and _address(one) in sharers:
-                    sharers[_address(one)].append(one)
-        return sharers
 
     def link(self) -> _Link:
         tables, members = sparse_tables(self._model), dict[str, SparseSpec | DenseSpec]()
@@ -106,13 +75,14 @@ class SharedPlacement(AbstractPlacement):
             self._group = self._server.group(
                 members, order="worker", max_per_worker=1, expected_workers=self._num_slots, num_threads=cores
             )
-        return _Link(self._group, {region.address: name for name, region in self._homes.items()})
+        return _Link(self._group, {address: name for name, address in self._storages.addresses().items()})
 
     def reduce(self, thing: Any) -> Any:
         if type(thing) is KeyedWeight and any(thing is one for one in self._parameters.values()):
             return thing.reduce_for_worker()
-        region = self._regions.get(_address(thing)) if _is_view(thing) else None
-        return NotImplemented if region is None else (shared_tensor, (region.address, *geometry_of(thing)))
+        if _is_view(thing) and (address := self._storages.find(thing)):
+            return shared_tensor, (address, *geometry_of(thing))
+        return NotImplemented
 
     def begin(self) -> int:
         return 0 if self._group is None else self._group.global_step
@@ -130,27 +100,18 @@ class SharedPlacement(AbstractPlacement):
     def close(self) -> None:
         if self._server is not None:
             self._server.close()
-        self._homes, sharers = {}, self._sharers()
-        while self._regions:
-            if tensors := sharers.get(self._regions.popitem()[0]):
-                _rebind(tensors, tensors[0].untyped_storage().clone())
+        self._storages.close()
 
 
-def _address(tensor: Any) -> int:
-    address: int = tensor.untyped_storage().data_ptr()
-    return address
+def _views_in(model: torch.nn.Module) -> Iterator[torch.Tensor]:
+    """Yield the buffers and attributes that may be views of parameters."""
+    for module in model.modules():
+        yield from filter(_is_view, (*vars(module).values(), *module.buffers(recurse=False)))
 
 
 def _is_view(thing: Any) -> bool:
     """Tell whether this is a tensor that may share a parameter's memory, and is no more than that."""
     return type(thing) is torch.Tensor and thing.layout is torch.strided and thing.is_cpu and not thing.requires_grad
-
-
-def _rebind(tensors: list[Any], storage: Any) -> int:
-    for tensor in tensors:
-        tensor.data = view_of(storage, *geometry_of(tensor))
-    address: int = storage.data_ptr()
-    return address
 
 
 class _Link(AbstractLink):

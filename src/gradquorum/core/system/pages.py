@@ -1,0 +1,107 @@
+"""Mappings as arrays of bytes. Unlike `mmap.mmap` they hold no descriptor, and their pages can be replaced in place."""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import mmap
+import os
+import weakref
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gradquorum.core.errors import ResourceExhaustedError
+
+Bytes = NDArray[np.uint8]
+
+PIECE_BYTES = 1 << 22
+"""Memory is moved in pieces of this size, and each is freed before the next is copied."""
+
+# Python has no names for these numbers of Linux.
+_PUNCH_HOLE = 0x1 | 0x2  # FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE
+_MOVE_TO = 0x1 | 0x2  # MREMAP_MAYMOVE, MREMAP_FIXED
+_MAP_FIXED = 0x10
+_PROT_NONE = 0
+
+
+@functools.cache
+def _libc() -> ctypes.CDLL:
+    libc = ctypes.CDLL(None, use_errno=True)
+    span = [ctypes.c_size_t, ctypes.c_size_t]
+    libc.mmap.argtypes = [*span, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_int64]
+    libc.mremap.argtypes = [*span, ctypes.c_size_t, ctypes.c_int, ctypes.c_size_t]
+    libc.mmap.restype = libc.mremap.restype = ctypes.c_ssize_t
+    libc.munmap.argtypes = span
+    libc.madvise.argtypes = [*span, ctypes.c_int]
+    libc.fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64]
+    return libc
+
+
+def _checked(start: int) -> int:
+    if start == -1:
+        raise ResourceExhaustedError(f"no address space (ulimit -v): {os.strerror(ctypes.get_errno())}")
+    return start
+
+
+def _array_at(start: int, num_bytes: int) -> Bytes:
+    """Return an array on some addresses. It is the base of all its views, so they keep it alive."""
+    return np.frombuffer(memoryview((ctypes.c_char * num_bytes).from_address(start)), np.uint8)
+
+
+def whole_pages(num_bytes: int) -> int:
+    """Round a size up to a multiple of the size of a page."""
+    return -(-num_bytes // mmap.PAGESIZE) * mmap.PAGESIZE
+
+
+def map_file(descriptor: int, offset: int, num_bytes: int) -> Bytes:
+    """Map a part of a file, shared, for as long as the array or a view of it lives."""
+    start = _checked(_libc().mmap(0, num_bytes, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED, descriptor, offset))
+    memory = _array_at(start, num_bytes)
+    weakref.finalize(memory, _libc().munmap, start, num_bytes).atexit = False
+    return memory
+
+
+def punch_hole(descriptor: int, offset: int, num_bytes: int) -> None:
+    """Free a part of a memory file. It reads as zeros from now on, in all processes."""
+    _libc().fallocate(descriptor, _PUNCH_HOLE, offset, num_bytes)
+
+
+def discard(start: int, num_bytes: int, *, is_shared: bool) -> None:
+    """Free the pages that lie wholly within a range of addresses. Their content is lost."""
+    first = whole_pages(start)
+    length = (start + num_bytes - first) // mmap.PAGESIZE * mmap.PAGESIZE
+    if length > 0:
+        _libc().madvise(first, length, mmap.MADV_REMOVE if is_shared else mmap.MADV_DONTNEED)
+
+
+def revoke(memory: Bytes) -> None:
+    """Let go of the pages of a mapping, and make any access to it a segmentation fault."""
+    flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_FIXED
+    _checked(_libc().mmap(memory.ctypes.data, len(memory), _PROT_NONE, flags, -1, 0))
+
+
+class Replacement:
+    """Private memory that takes the place of a mapping, from the front. The addresses of that mapping stay valid."""
+
+    def __init__(self, original: Bytes) -> None:
+        self._original = original
+        rights = mmap.PROT_READ | mmap.PROT_WRITE
+        self._start = _checked(_libc().mmap(0, len(original), rights, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, -1, 0))
+        self._memory = _array_at(self._start, len(original))
+        self._num_installed = 0
+        self._unmap = weakref.finalize(self, _libc().munmap, self._start, len(original))
+        self._unmap.atexit = False
+
+    def copy(self, piece: slice) -> None:
+        """Copy a piece of the original, unless it is the same: pages that are not written stay shared with children."""
+        if not np.array_equal(self._memory[piece].view(np.int64), self._original[piece].view(np.int64)):
+            self._memory[piece] = self._original[piece]
+
+    def install(self, end: int) -> None:
+        """Replace the original's pages up to an offset. A thread that reads them meanwhile notices nothing."""
+        self._unmap.detach()  # Another mapping may get the addresses that the pages leave.
+        if length := end - self._num_installed:
+            target = self._original.ctypes.data + self._num_installed
+            _checked(_libc().mremap(self._start + self._num_installed, length, length, _MOVE_TO, target))
+            self._num_installed = end
