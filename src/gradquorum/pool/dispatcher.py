@@ -10,7 +10,9 @@ from typing import NamedTuple
 from gradquorum.core.errors import DeadlineExceededError, UnavailableError
 from gradquorum.core.system.clock import RunningClock, monotonic
 from gradquorum.pool.crew import AbstractCrew
+from gradquorum.pool.program import Original
 from gradquorum.pool.schedule import MAX_DEATHS, Death, PoolWorkerStats, Schedule
+from gradquorum.pool.sources import Source
 from gradquorum.pool.worker import Answer, Failure, Parcel, Request, Task
 from gradquorum.targets.futures import LongWait
 
@@ -38,6 +40,7 @@ class _Holdings:
     def __init__(self) -> None:
         self.job: Parcel | None = None
         self.parcels: dict[Hashable, Parcel] = {}
+        self.sources: dict[str, Source] = {}
         self.spoiled: set[Hashable] = set()
         self.task: Task | None = None
         """The one that it has not answered yet."""
@@ -57,6 +60,7 @@ class Dispatcher:
             self._clock = RunningClock(2 * _POLL_SECONDS)
         self._schedule, self._holdings = Schedule(num_workers), [_Holdings() for _ in range(num_workers)]
         self._job: Parcel | None = None
+        self._program = Original()
         self._is_settled = True
         """False after Ctrl-C, which may have cut a message in two."""
         self._listened_at = self._clock()
@@ -77,6 +81,7 @@ class Dispatcher:
         """
         self._settle()
         if plan.job is not self._job:
+            self._program.begin(plan.job.dialect)
             self._job = plan.job
             self._schedule.prepare_again()
         try:
@@ -85,9 +90,11 @@ class Dispatcher:
             error = failed.args[0]
         else:
             self._is_settled = True
+            self._program.warn()
             return results
         self._schedule.begin(0, self._clock())
         self._is_settled = True
+        self._program.warn()  # A variable that differs may be the error's cause.
         raise error
 
     def wait_for_tasks(self, from_step: int) -> None:
@@ -131,13 +138,17 @@ class Dispatcher:
         job = None if has.job is plan.job else plan.job
         if job is not None:
             has.job, has.parcels, has.spoiled = job, {}, set()
+        outline = None
+        if job is not None and not self.crew.is_inline:
+            outline = self._program.outline(has.sources)
+            has.sources |= outline.sources
         parcels = {}
         if slot is not None:
             wanted = plan.parcels(has.spoiled)
             parcels = {key: one for key, one in wanted.items() if has.parcels.get(key) is not one or key in has.spoiled}
             has.parcels |= parcels
             has.spoiled, has.task = set(), plan.tasks[slot]._replace(is_suspect=self._schedule.is_suspect(slot))
-        self.crew.send(worker, Request(job, parcels, has.task))
+        self.crew.send(worker, Request(job, parcels, has.task, outline))
 
     def _listen(self, seconds: float, plan: Plan | None, results: dict[int, bytes]) -> None:
         """Take in what happens within so many seconds. Without a plan, failures are of no step."""
@@ -158,6 +169,11 @@ class Dispatcher:
         self, worker: int, answer: Answer, plan: Plan | None, results: dict[int, bytes]
     ) -> BaseException | None:
         has, is_awaited, failure = self._holdings[worker], self._schedule.is_awaited(worker), answer.failure
+        if answer.sources:
+            self._program.learn(answer.sources)
+        if answer.survey is not None or answer.starts_over:
+            self._continue(worker, answer, plan)
+            return None
         task, has.task = has.task, None
         has.spoiled.update(answer.spoiled)
         slot = self._schedule.answered(worker, self._clock(), has_failed=failure is not None)
@@ -171,6 +187,19 @@ class Dispatcher:
         error = failure.rebuild() if isinstance(failure, Failure) else failure
         error.add_note(f"raised by worker {worker} of the pool" + (f", for {plan.describe(task.slot)}" if task else ""))
         return error
+
+    def _continue(self, worker: int, answer: Answer, plan: Plan | None) -> None:
+        """Send a worker what it needs to finish its request, unless that request no longer matters."""
+        has = self._holdings[worker]
+        if answer.survey is not None and has.job is self._job:
+            self.crew.send(worker, Request(None, {}, None, self._program.update(answer.survey)))
+            return
+        has.job = None
+        if plan is not None and has.task is not None and self._schedule.is_awaited(worker):
+            self._send(worker, has.task.slot, plan)
+        else:
+            has.task = None
+            self._schedule.answered(worker, monotonic(), has_failed=True)
 
     def _bury(self, worker: int, plan: Plan | None) -> UnavailableError | None:
         ending = self._replace(worker)

@@ -12,9 +12,8 @@ from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.api.internal import apply_quietly, spec_of, target_of
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError
 from gradquorum.core.values.receipts import ApplyStatus
-from gradquorum.pool import program
 from gradquorum.pool.loop import AbstractPool, AbstractWork, Chief, Steps
-from gradquorum.pool.pickling import Packer, reduce_generator, unpack
+from gradquorum.pool.pickling import Call, Packer, reduce_generator, unpack
 from gradquorum.pool.worker import AbstractJob, Answer, Parcel, Task, seeded
 from gradquorum.targets.process.protocol.address import know_key, known_key
 
@@ -191,11 +190,12 @@ class _Work(AbstractWork[PoolStep]):
         if is_inline:  # nothing needs to pickle, so that local parameters work
             self.job = Parcel(job)
             return
-        packer, address = Packer(), target_of(round_.group).address
+        packer = Packer(is_job=True)
+        address = target_of(round_.group).address
         if isinstance(address, str) and (key := known_key(address)):
-            packer.add(program.Call(know_key, (address, key)), "key")  # handles leave it out of their pickles
-        packer.add(program.arguments(), "sys.argv").add(gradient_of, "gradient_of", reduce_generator)
-        self.job = Parcel(packer.add(program.variables(), "the variables of modules").add(job, "group").finish())
+            packer.add(Call(know_key, (address, key)), "key")  # handles leave it out of their pickles
+        packer.add(gradient_of, "gradient_of", reduce_generator)
+        self.job = Parcel(packer.add(job, "group").finish())
 
     def pack(self, batch: Any, what: str) -> bytes:
         return Packer(stays_here=self._is_inline).add(batch, what).finish()

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import functools
 import io
+import linecache
+import marshal
 import pickle
 import random
 import sys
@@ -14,12 +16,13 @@ import types
 import warnings
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import cloudpickle
 import numpy as np
 
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError, level_of_caller
+from gradquorum.pool import script
 
 Reducer = Callable[[Any], Any]
 """Returns what `__reduce__` would for an object, or `NotImplemented`."""
@@ -41,6 +44,26 @@ class Known:
 NOTHING_KNOWN = Known()
 
 
+class Dialect(NamedTuple):
+    """How a job has the variables of the user's modules pickled."""
+
+    known: Known
+    reduce: Reducer
+
+
+PLAIN = Dialect(NOTHING_KNOWN, lambda thing: NotImplemented)
+
+
+class Call(NamedTuple):
+    """Is unpickled as the result of a call."""
+
+    function: Callable[..., object]
+    arguments: tuple[object, ...]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self.function, self.arguments
+
+
 class StaysInChief:
     """Base of what is None in a worker: a trainer whose method is the loss may well hold its pool."""
 
@@ -48,11 +71,12 @@ class StaysInChief:
 class Packer(cloudpickle.Pickler):  # type: ignore[misc]
     """Pickles several objects into one message, in which they may share parts."""
 
-    def __init__(self, known: Known = NOTHING_KNOWN, *, stays_here: bool = False) -> None:
-        """`stays_here` says that this very process will unpack it."""
+    def __init__(self, known: Known = NOTHING_KNOWN, *, stays_here: bool = False, is_job: bool = False) -> None:
+        """`stays_here` says that this very process will unpack it. A job brings the script's globals and source."""
         self._file = io.BytesIO()
         super().__init__(self._file, protocol=5)
         self._known, self._stays_here = known, stays_here
+        self._is_job = is_job
         self._classes: dict[int, type] = {}
         self._reduce: Reducer | None = None
 
@@ -90,25 +114,58 @@ class Packer(cloudpickle.Pickler):  # type: ignore[misc]
         if isinstance(thing, type):
             if thing in _senders_ids:
                 return _own_class, (_senders_ids[thing],)
-            if not _is_importable(thing):
+            if not is_importable(thing):
                 _own_classes[id(thing)] = thing
                 if self._stays_here:
                     return _own_class, (id(thing),)
                 self._classes[id(thing)] = thing
-        elif isinstance(thing, types.FunctionType) and _is_loaded_by_path(thing.__module__):
-            return self._dynamic_function_reduce(thing)
-        elif self._reduce is not None and (reduced := self._reduce(thing)) is not NotImplemented:
+            return super().reducer_override(thing)
+        if isinstance(thing, types.CodeType):
+            return script.load_code, (marshal.dumps(thing), self._lines_of(thing))
+        if isinstance(thing, (types.FunctionType, script.CachedFunction)) and self._goes_by_name(thing):
+            return NotImplemented
+        if self._reduce is not None and (reduced := self._reduce(thing)) is not NotImplemented:
             return reduced
-        return super().reducer_override(thing)
+        reduced = script.reduce_idiom(thing)
+        if reduced is NotImplemented and isinstance(thing, types.FunctionType):
+            return self._copy_function(thing)
+        return reduced
+
+    def _goes_by_name(self, function: Any) -> bool:
+        if _is_loaded_by_path(function.__module__):
+            return False
+        if isinstance(function, types.FunctionType):
+            return super().reducer_override(function) is NotImplemented
+        return is_importable(function) and function.__module__ not in cloudpickle.list_registry_pickle_by_value()
+
+    def _copy_function(self, function: types.FunctionType) -> Any:
+        make, (code, its_globals, *others), *rest = self._dynamic_function_reduce(function)
+        if self._leaves_script(function):
+            if self._is_job:
+                code = Call(script.same_code, (code,))
+                its_globals = Call(script.script_globals, (its_globals,))
+            else:
+                # With the name, `torch.compile` would look for this copy's globals among those of the job.
+                its_globals.pop("__name__", None)
+        return make, (code, its_globals, *others), *rest
+
+    def _leaves_script(self, function: types.FunctionType) -> bool:
+        return not self._stays_here and function.__globals__ is vars(sys.modules["__main__"])
+
+    def _lines_of(self, code: types.CodeType) -> list[str]:
+        if self._is_job and not self._stays_here:
+            return linecache.getlines(code.co_filename)
+        return []
 
 
-def _is_importable(kind: type) -> bool:
-    if kind.__module__ in ("builtins", "__main__"):
-        return kind.__module__ == "builtins"
-    found: Any = sys.modules.get(kind.__module__)
-    for name in kind.__qualname__.split("."):
+def is_importable(thing: Any) -> bool:
+    """Tell whether another process finds a class or a function by its name."""
+    if thing.__module__ in ("builtins", "__main__"):
+        return bool(thing.__module__ == "builtins")
+    found: Any = sys.modules.get(thing.__module__)
+    for name in getattr(thing, "__qualname__", "").split("."):
         found = getattr(found, name, None)
-    return found is kind
+    return found is thing
 
 
 @functools.cache
@@ -144,7 +201,10 @@ def unpack(message: bytes, known: Known = NOTHING_KNOWN) -> list[Any]:
     unpacker.known = known
     while file.tell() < len(message):
         things.append(unpacker.load())
-    _senders_ids.update({kind: number for number, kind in things.pop().items() if _own_classes.get(number) is not kind})
+    for number, kind in things.pop().items():
+        if _own_classes.get(number) is not kind:
+            _senders_ids[kind] = number
+            script.keep_class(kind)
     return things
 
 
@@ -158,16 +218,29 @@ def decode(content: Any) -> Any:
     return pickle.loads(content)
 
 
-def reduce_generator(thing: Any) -> Any:
-    """Send the global random generators by name, so that they are the seeded ones; warn of any other."""
-    torch = sys.modules.get("torch")
-    if not isinstance(
-        thing, (random.Random, np.random.RandomState, np.random.Generator, *([torch.Generator] if torch else ()))
-    ):
-        return NotImplemented
+def _is_generator(thing: object) -> bool:
+    of_torch = getattr(sys.modules.get("torch"), "Generator", random.Random)
+    return issubclass(type(thing), (random.Random, np.random.RandomState, np.random.Generator, of_torch))
+
+
+def _global_name(generator: object) -> tuple[str, str] | None:
     for module, name in ("random", "_inst"), ("numpy.random.mtrand", "_rand"), ("torch", "default_generator"):
-        if thing is getattr(sys.modules.get(module), name, None):
-            return _global, (module, name)
+        if generator is getattr(sys.modules.get(module), name, None):
+            return module, name
+    return None
+
+
+def is_own_generator(thing: object) -> bool:
+    """Tell whether this is a random generator that the pool does not seed."""
+    return _is_generator(thing) and _global_name(thing) is None
+
+
+def reduce_generator(thing: object) -> Any:
+    """Send the global random generators by name, so that they are the seeded ones; warn of any other."""
+    if not _is_generator(thing):
+        return NotImplemented
+    if name := _global_name(thing):
+        return _global, name
     warnings.warn(
         f"a {type(thing).__name__} travels to the workers as a copy, so each of them repeats the same draws. Use the "
         "global generators of PyTorch, NumPy or random, which the pool seeds, or put a seed in each batch",

@@ -1,67 +1,238 @@
-"""The settings of the chief's program. A worker imports the user's modules afresh, and would see their defaults."""
+"""Gives a worker the chief's program: compare what the two have, send what differs, and name what cannot be sent.
+
+With each job a worker gets an `Outline`. It loads the job, which imports some of the user's modules, and answers with a
+`Survey` of their variables. The chief replies with an `Update`. If that imports modules, they are surveyed too.
+"""
 
 from __future__ import annotations
 
-import argparse
-import functools
-import os
-import pathlib
+import contextlib
 import sys
-import sysconfig
-import types
-from typing import Any, NamedTuple
+import warnings
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
 
-_SCALARS = (type(None), bool, int, float, str, pathlib.PosixPath)
-_MAX_ITEMS, _MAX_DEPTH = 256, 4
-"""Anything larger is data, which the worker's own import has made, too."""
-
-
-class Call(NamedTuple):
-    """Is unpickled as the result of a call."""
-
-    function: Any
-    arguments: tuple[Any, ...]
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return self.function, self.arguments
+from gradquorum.core.errors import level_of_caller
+from gradquorum.pool.pickling import PLAIN, Dialect, is_own_generator, unpack
+from gradquorum.pool.sources import IMPORTER, Source, read_sources, users_modules
+from gradquorum.pool.variables import Digest, Name, VariablePacker, digest_of, variables_of
 
 
-def arguments() -> Call:
-    """Return what sets the command line. It goes before a job's code, whose modules may parse that when imported."""
-    return Call(_set_arguments, (sys.argv,))
+class Outline(NamedTuple):
+    """What a worker needs before it imports anything."""
+
+    arguments: list[str]
+    modules: frozenset[str]
+    """The names of the user's modules that the chief has."""
+    sources: dict[str, Source]
+    """The sources that this worker lacks."""
 
 
-def _set_arguments(argv: list[str]) -> None:
-    sys.argv[:] = argv
+class Survey(NamedTuple):
+    """The variables of a worker's modules, and why it could not set some of the last update's."""
+
+    modules: dict[str, dict[Name, Digest | None]]
+    failures: dict[Name, str]
 
 
-def variables() -> Call:
-    """Return what sets the public variables with plain data in the user's modules. It goes after a job's code."""
-    found = {}
-    for name, module in list(sys.modules.items()):
-        if type(module) is types.ModuleType and name != "__main__" and _is_users(vars(module).get("__file__")):
-            found[name] = {key: one for key, one in vars(module).items() if key[0] != "_" and _is_plain(one, 0)}
-    return Call(_set_variables, (found,))
+class Value(NamedTuple):
+    """The chief's value of a variable. `VariablePacker` explains the flags."""
+
+    digest: Digest | None
+    content: bytes
+    is_definition: bool
+    is_of_job: bool
 
 
-def _set_variables(found: dict[str, dict[str, Any]]) -> None:
-    for name, values in found.items():
-        if name in sys.modules:
-            vars(sys.modules[name]).update(values)
+class Update(NamedTuple):
+    """What makes a worker's variables the chief's."""
+
+    definitions: dict[Name, Value]
+    """The functions that the job and the other values may refer to by name."""
+    values: dict[Name, Value]
+    deleted: list[Name]
 
 
-@functools.cache
-def _is_users(file: str | None) -> bool:
-    libraries = sysconfig.get_path("stdlib"), os.path.dirname(os.path.dirname(__file__)) + os.sep
-    return file is not None and file.endswith(".py") and "-packages" not in file and not file.startswith(libraries)
+class _Reading:
+    """Reads each module once, when it is first asked for, and each object once, however many names it has."""
+
+    def __init__(self, dialect: Dialect) -> None:
+        self.dialect = dialect
+        self.values: dict[Name, object] = {}
+        self._modules: dict[str, dict[Name, Digest | None]] = {}
+        self._digests: dict[int, Digest | None] = {}
+
+    def digests(self, module: str) -> dict[Name, Digest | None]:
+        if module not in self._modules:
+            values = dict(variables_of(sys.modules[module]))
+            self.values.update(values)
+            for value in values.values():
+                if id(value) not in self._digests:
+                    self._digests[id(value)] = digest_of(value, self.dialect)
+            self._modules[module] = {name: self._digests[id(value)] for name, value in values.items()}
+        return self._modules[module]
 
 
-def _is_plain(value: Any, depth: int) -> bool:
-    if type(value) in _SCALARS:
-        return True
-    if type(value) in (argparse.Namespace, types.SimpleNamespace):
-        value = vars(value)
-    if type(value) is dict:
-        value = [*value, *value.values()]
-    is_small = type(value) in (list, tuple) and len(value) <= _MAX_ITEMS and depth < _MAX_DEPTH
-    return is_small and all(_is_plain(item, depth + 1) for item in value)
+class Original:
+    """The chief's side. All workers of a job get the values that the first of them got."""
+
+    def __init__(self) -> None:
+        self._sources: dict[str, Source] = {}
+        self._sent: dict[Name, Value] = {}
+        """Kept for a worker that joins later: by then the loop's body may have changed the variable."""
+        self._named: set[Name] = set()
+        self._warnings: list[str] = []
+        self.begin(PLAIN)
+
+    def begin(self, dialect: Dialect) -> None:
+        """Begin a job."""
+        own = read_sources()
+        # Ours keep the order of `sys.modules`, which is the order in which they were reloaded.
+        self._sources = {name: source for name, source in self._sources.items() if name not in own} | own
+        self._outline = Outline(list(sys.argv), frozenset(users_modules()), {})
+        self._reading = _Reading(dialect)
+        self._packed: dict[int, Value] = {}
+        """The values of this job by their `id`, so that two names of one object stay that."""
+
+    def learn(self, sources: Mapping[str, Source]) -> None:
+        """Keep the sources of modules that only a worker has imported, for the workers after it."""
+        self._sources = {**sources, **self._sources}
+
+    def outline(self, has: Mapping[str, Source]) -> Outline:
+        """Return the outline for a worker that has some sources already."""
+        return self._outline._replace(
+            sources={name: one for name, one in self._sources.items() if has.get(name) != one}
+        )
+
+    def update(self, survey: Survey) -> Update:
+        """Return what differs in a worker. Call `warn` afterwards."""
+        for name, reason in survey.failures.items():
+            self._cannot_send(name, reason)
+        update = Update({}, {}, [])
+        for module, theirs in survey.modules.items():
+            if module not in sys.modules:
+                continue
+            ours = self._reading.digests(module)
+            update.deleted.extend(theirs.keys() - ours.keys())
+            for name, digest in ours.items():
+                if digest is not None and digest == theirs.get(name):
+                    continue
+                try:
+                    value = self._value(name, digest)
+                except Exception as error:
+                    self._cannot_send(name, f"{type(error).__name__}: {error}")
+                    continue
+                if value.is_definition:
+                    update.definitions[name] = value
+                else:
+                    update.values[name] = value
+        return update
+
+    def _value(self, name: Name, digest: Digest | None) -> Value:
+        if digest is None or name not in self._sent or self._sent[name].digest != digest:
+            thing = self._reading.values[name]
+            # How a function is packed depends on the name under which it is sent.
+            if id(thing) not in self._packed or callable(thing):
+                self._packed[id(thing)] = self._pack(name, thing, digest)
+            self._sent[name] = self._packed[id(thing)]
+        return self._sent[name]
+
+    def _pack(self, name: Name, thing: object, digest: Digest | None) -> Value:
+        if is_own_generator(thing):
+            raise TypeError("copies of a random generator would all repeat the same draws")
+        packer = VariablePacker(name, self._reading.dialect)
+        packer.dump(thing)
+        if packer.has_generator:
+            self._name(name, "holds a random generator, whose copies in the workers all repeat the same draws")
+        present = digest_of(thing, self._reading.dialect)
+        if present != digest:
+            self._name(name, "has changed during the loop, and only a worker that joins now gets the new value")
+        return Value(present, packer.finish(), packer.is_definition, packer.is_of_job)
+
+    def _cannot_send(self, name: Name, reason: str) -> None:
+        self._name(name, f"differs in the workers and cannot be sent ({reason}), so they keep their own")
+
+    def _name(self, name: Name, trouble: str) -> None:
+        if name not in self._named:
+            self._named.add(name)
+            self._warnings.append(
+                f"{name} {trouble}. If the workers use it, give them what they need of it in another variable or in "
+                "the batch; if not, move it into a function or into the script"
+            )
+
+    def warn(self) -> None:
+        """Name the variables that workers do not have as the chief has them, each once."""
+        while self._warnings:
+            warnings.warn(self._warnings.pop(0), stacklevel=level_of_caller())
+
+
+class Copy:
+    """A worker's side.
+
+    Attributes:
+        unsurveyed: the chief's modules that have not been compared for this job, because they are not imported.
+    """
+
+    def __init__(self) -> None:
+        self.unsurveyed: set[str] = set()
+        self._received: dict[Name, dict[Digest | None, Digest | None]] = {}
+        """The chief's digest by that of our copy. They may differ, for example by the order of a set."""
+        self._of_job: list[Name] = []
+        self._failures: dict[Name, str] = {}
+        self._num_modules = 0
+
+    def begin(self, outline: Outline) -> None:
+        """Get ready to load a job."""
+        sys.argv[:] = outline.arguments
+        self.unsurveyed = set(outline.modules)
+        IMPORTER.adopt(outline.sources)
+
+    def survey(self, dialect: Dialect) -> Survey | None:
+        """Return what the chief has yet to hear of, if there is anything."""
+        survey = Survey({}, self._failures)
+        self._failures = {}
+        reading = _Reading(dialect)
+        for module in sorted(self.unsurveyed & sys.modules.keys()):
+            self.unsurveyed.remove(module)
+            digests = reading.digests(module)
+            survey.modules[module] = {name: self._received.get(name, {}).get(one, one) for name, one in digests.items()}
+        if survey.modules or survey.failures:
+            return survey
+        return None
+
+    def assign(self, values: Mapping[Name, Value], dialect: Dialect) -> None:
+        """Set variables. The next survey tells of those that fail."""
+        loaded: dict[int, object] = {}
+        for name, value in values.items():
+            try:
+                if id(value) not in loaded:
+                    [loaded[id(value)]] = unpack(value.content, dialect.known)
+                setattr(*name.locate(), loaded[id(value)])
+            except Exception as error:
+                self._failures[name] = f"{type(error).__name__}: {error}"
+                continue
+            self._received[name] = {digest_of(loaded[id(value)], dialect): value.digest}
+            if value.is_of_job:
+                self._of_job.append(name)
+
+    def delete(self, names: Iterable[Name]) -> None:
+        """Delete variables."""
+        for name in names:
+            with contextlib.suppress(AttributeError, TypeError):  # It may have gone with its class.
+                delattr(*name.locate())
+
+    def release_job(self) -> None:
+        """Empty the variables that would keep the job alive. They are compared again for the next."""
+        while self._of_job:
+            name = self._of_job.pop()
+            setattr(*name.locate(), None)
+            self.unsurveyed.add(name.module)
+
+    def new_sources(self) -> dict[str, Source]:
+        """Return the sources of the modules that this worker has imported from their files since the last call."""
+        if len(sys.modules) == self._num_modules:
+            return {}
+        self._num_modules = len(sys.modules)
+        sources = {name: one for name, one in read_sources().items() if name not in IMPORTER.sources}
+        IMPORTER.sources.update(sources)
+        return sources

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import random
 import sys
 import traceback
@@ -13,7 +14,13 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.pool.pickling import Packer, unpack
+from gradquorum.pool.pickling import PLAIN, Dialect, Packer, unpack
+from gradquorum.pool.program import Copy, Outline, Survey, Update
+from gradquorum.pool.script import clear_script
+from gradquorum.pool.sources import IMPORTER, LateImport, Source
+
+_GARBAGE_BYTES = 1 << 24
+"""In the chief's process a collection is slow, so it waits until jobs of this total size have been dropped."""
 
 
 class Task(NamedTuple):
@@ -39,12 +46,17 @@ class Parcel:
 
     Attributes:
         content: packed objects. For a worker in this process, a job may also be given as it is.
+        dialect: for a job, the chief's counterpart of `AbstractJob.dialect`.
         reference: where Ray keeps them, once they have been sent.
     """
 
-    def __init__(self, content: Any) -> None:
+    def __init__(self, content: Any, dialect: Dialect = PLAIN) -> None:
+        self.dialect = dialect
         self.content = content
         self.reference: Any = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Parcel, (self.content,)
 
 
 class Request(NamedTuple):
@@ -54,6 +66,8 @@ class Request(NamedTuple):
     """Packed objects, the last of which is the `AbstractJob` for this task and later ones."""
     parcels: dict[Hashable, Parcel]
     task: Task | None
+    program: Outline | Update | None = None
+    """An outline comes with a job. An update comes alone, and continues the request that a survey has answered."""
 
 
 class WorkerTraceback(Exception):
@@ -104,6 +118,12 @@ class Answer(NamedTuple):
     spoiled: Sequence[Hashable] = ()
     """The keys of the parcels that this worker needs again, because the task has changed what they set."""
     failure: Failure | BaseException | None = None
+    survey: Survey | None = None
+    """If there is one, the request waits for the chief's update."""
+    starts_over: bool = False
+    """Whether the task was stopped by a `LateImport`, and must be sent again with its job."""
+    sources: dict[str, Source] | None = None
+    """The sources of modules that the worker has imported, and the chief has not."""
 
 
 class AbstractJob(ABC):
@@ -112,6 +132,14 @@ class AbstractJob(ABC):
     def receive(self, key: Any, content: bytes) -> None:
         """Take a parcel in."""
         raise AssertionError(f"this job has no parcel {key!r}")
+
+    def dialect(self) -> Dialect:
+        """Return how the variables of the user's modules are pickled."""
+        return PLAIN
+
+    def reusable(self) -> object:
+        """Return what must stay alive until the next job is loaded, for that job to reuse. The rest is freed before."""
+        return None
 
     @abstractmethod
     def run(self, task: Task) -> Answer:
@@ -126,23 +154,103 @@ class Worker:
 
     def __init__(self) -> None:
         self._job: Any = None
+        self._program = Copy()
+        self._waiting: Request | None = None
+        """The request whose job is being loaded."""
+        self._load_error: Exception | None = None
+        self._num_modules = 0
+        self._garbage_bytes = 0
+        self._is_remote = False
 
     def handle(self, request: Request) -> Answer:
         """Carry a request out. After a failure the job must be sent again."""
         try:
-            if request.job is not None:
-                self._job = _unpack_job(request.job.content)
-            for key, parcel in request.parcels.items():
-                self._job.receive(key, parcel.content)
-            answer: Answer = Answer() if request.task is None else self._job.run(request.task)
+            if request.job is None and request.program is None:
+                return self._run(request)
+            return self._prepare(request)
+        except LateImport:
+            return Answer(starts_over=True)
         except BaseException as error:
             return Answer(failure=error)
+
+    def _run(self, request: Request) -> Answer:
+        with IMPORTER.watching(self._program.unsurveyed):
+            for key, parcel in request.parcels.items():
+                self._job.receive(key, parcel.content)
+            if request.task is None:
+                return Answer()
+            answer: Answer = self._job.run(request.task)
         return answer
 
+    def _prepare(self, request: Request) -> Answer:
+        """Load a job or take an update in. Once the program is the chief's, do the rest of the job's request."""
+        news = request.program
+        if isinstance(news, Update):
+            assert self._waiting is not None
+            request = self._waiting
+            self._program.delete(news.deleted)
+            self._program.assign(news.definitions, self._dialect())
+            if news.definitions:  # The job may hold the functions that these have replaced.
+                self._load(request)
+            self._program.assign(news.values, self._dialect())
+            if self._load_error is not None:
+                self._load(request)
+        else:
+            self._waiting = request
+            if news is not None:
+                self._program.begin(news)
+            self._load(request)
+        if survey := self._program.survey(self._dialect()):
+            return Answer(survey=survey)
+        self._waiting = None
+        if self._load_error is not None:
+            raise self._load_error
+        return self._run(request)
+
+    def _dialect(self) -> Dialect:
+        if isinstance(self._job, AbstractJob):
+            return self._job.dialect()
+        return PLAIN
+
+    def _load(self, request: Request) -> None:
+        """Replace the job. An error waits, because an update may bring what is missing."""
+        assert request.job is not None
+        reusable = self._job and self._job.reusable()
+        self._free_job()
+        if isinstance(request.job.content, bytes):
+            self._garbage_bytes += len(request.job.content)
+        try:
+            self._job = _unpack_job(request.job.content)
+        except Exception as error:
+            self._load_error = error
+        del reusable
+
+    def _free_job(self) -> None:
+        """Free the job now. It has cycles, and Python's collector counts objects, not their bytes or open files."""
+        had_job = self._job is not None or self._load_error is not None
+        self._job = None
+        self._load_error = None
+        if not self._is_remote:
+            if self._garbage_bytes > _GARBAGE_BYTES:
+                self._garbage_bytes = 0
+                gc.collect()
+            return
+        self._program.release_job()
+        clear_script()
+        if had_job:
+            gc.collect()
+        if len(sys.modules) > self._num_modules:
+            # What imports have made stays, and looking through it would take most of each collection's time.
+            self._num_modules = len(sys.modules)
+            gc.freeze()
+
     def handle_remotely(self, request: Request) -> Answer:
-        """Do the same for a chief in another process."""
+        """Carry a request out for a chief in another process."""
         Worker.owns_process = True
+        self._is_remote = True
         answer = self.handle(request)
+        if sources := self._program.new_sources():
+            answer = answer._replace(sources=sources)
         for stream in sys.stdout, sys.stderr:  # a worker ends by being killed
             with contextlib.suppress(Exception):
                 stream.flush()
@@ -178,3 +286,4 @@ def seeded(task: Task, *, restores: bool) -> Iterator[None]:
         np.random.seed(for_numpy)
         random.seed(for_random)
         yield
+        IMPORTER.check()  # This is the last moment before the gradient is offered.

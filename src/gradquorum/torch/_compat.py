@@ -7,10 +7,12 @@ and `_nnz` of sparse tensors, and the methods that a module or an optimizer over
 
 from __future__ import annotations
 
+import inspect
 import operator
 from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from types import FunctionType
 from typing import Any, NoReturn, Protocol, TypeVar
 
 import torch
@@ -105,6 +107,43 @@ def has_unscaled(scaler: object) -> bool:
     if not isinstance(scaler, torch.GradScaler) or not scaler.is_enabled():
         return False
     return any(state["stage"].name == "UNSCALED" for state in _scaler_states(scaler).values())
+
+
+# torch.compile
+
+COMPILED_CALL = "_compiled_call_impl"
+"""The attribute that `Module.compile` sets, and pickle leaves out. Under another name workers would run uncompiled."""
+_COMPILING = "torch.compile in a pool"
+_COMPILER_MODULE = "torch._dynamo.eval_frame"
+_original_of = _attribute("_torchdynamo_orig_callable", _COMPILING)
+_is_dynamic = _attribute("_dynamic", _COMPILING)
+_callback_of = _attribute("callback", _COMPILING)
+
+
+def compiled_parts(function: FunctionType) -> tuple[object, object] | None:
+    """Return the decorator and the original of what `torch.compile` or `torch.compiler.disable` has returned."""
+    if function.__globals__.get("__name__") != _COMPILER_MODULE or not hasattr(function, "__wrapped__"):
+        return None
+    original = _original_of(function)
+    if getattr(original, "__globals__", {}).get("__name__") == "torch._dynamo.external_utils":
+        original = original.__wrapped__  # PyTorch has put a frame around a function of its own.
+    return inspect.getclosurevars(function).nonlocals.get("self", torch.compiler.disable), original
+
+
+def compiler_options(thing: object) -> tuple[object, bool, bool | None] | None:
+    """Return the arguments of `make_compiler` if this is such a decorator. Its own pickle loses some of them."""
+    if type(thing).__name__ != "OptimizeContext" or type(thing).__module__ != _COMPILER_MODULE:
+        return None
+    backend = _callback_of(thing)
+    for link in "_torchdynamo_orig_backend", "_torchdynamo_orig_callable":  # Older releases have the second.
+        while hasattr(backend, link):
+            backend = getattr(backend, link)
+    return backend, getattr(thing, "fullgraph", False), _is_dynamic(thing)
+
+
+def make_compiler(backend: object, fullgraph: bool, dynamic: bool | None) -> object:
+    """Return the decorator that `torch.compile` applies."""
+    return _function("_dynamo.optimize", _COMPILING)(backend, nopython=fullgraph, dynamic=dynamic)
 
 
 # Modules

@@ -9,14 +9,13 @@ from typing import Any, NamedTuple
 import torch
 
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.pool import program
 from gradquorum.pool.loop import AbstractWork
-from gradquorum.pool.pickling import Packer, reduce_generator, unpack
+from gradquorum.pool.pickling import Call, Dialect, Packer, reduce_generator, unpack
 from gradquorum.pool.worker import Parcel
 from gradquorum.torch import _compat
 from gradquorum.torch.pool.advice import Advisor
 from gradquorum.torch.pool.captures import ForeignTensorError, foreign_tensor, name_in
-from gradquorum.torch.pool.pickling import as_input, as_state, has_graph, set_attributes
+from gradquorum.torch.pool.pickling import as_input, as_state, as_variable, has_graph, reduce_parameter
 from gradquorum.torch.pool.placement import AbstractPlacement
 from gradquorum.torch.pool.state import Change, Key, ModelState
 from gradquorum.torch.pool.worker import SETTINGS, Job, Model, Settings
@@ -90,22 +89,20 @@ class Backward(AbstractWork[BackwardStep]):
                 for reduced in (self._placement.reduce, reduce_generator):
                     if (found := reduced(thing)) is not NotImplemented:
                         return found
-                return _reduce_parameter(thing) if id(thing) in own else rest(thing)
+                return reduce_parameter(thing) if id(thing) in own else rest(thing)
 
             return reduce
 
-        packer, link = Packer(stays_here=self._is_inline), self._placement.link()
-        if not self._is_inline:
-            packer.add(program.arguments(), "sys.argv")
+        packer = Packer(stays_here=self._is_inline, is_job=True)
+        link = self._placement.link()
         for what, thing, rest in ("model", model, as_state), ("loss_of", self._loss_of, as_input):
             try:
                 packer.add(thing, what, reducer(rest))
             except ForeignTensorError as error:
                 name = name_in(self._root if thing is model else thing, error.args[0])
                 raise foreign_tensor(f"{what}: {name}", error.args[0]) from None
-        if not self._is_inline:
-            packer.add(program.variables(), "the variables of modules")
-        return Parcel(packer.add(program.Call(Job, (model, self._loss_of, link, self._num_threads)), "model").finish())
+        packer.add(Call(Job, (model, self._loss_of, link, self._num_threads)), "model")
+        return Parcel(packer.finish(), Dialect(model.known(), as_variable))
 
     def pack(self, batch: Any, what: str) -> bytes:
         try:
@@ -192,13 +189,3 @@ def _summed(gradients: list[Mapping[str, Any]]) -> dict[str, Any]:
             else:
                 sums[name] = gradient + total if total.is_sparse else total.add_(gradient)
     return sums
-
-
-def _reduce_parameter(parameter: Any) -> tuple[Any, ...]:
-    """Send a parameter with its class and attributes, but without its hooks and its `.grad`."""
-    arguments = type(parameter), parameter.detach().as_subclass(torch.Tensor), parameter.requires_grad
-    return _parameter, arguments, vars(parameter) or None, None, None, set_attributes
-
-
-def _parameter(kind: Any, data: Any, requires_grad: bool) -> Any:
-    return _compat.make_subclass(kind, data, requires_grad)

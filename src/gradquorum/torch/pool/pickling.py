@@ -12,6 +12,7 @@ from torch.nn.utils.parametrize import is_parametrized
 
 from gradquorum.torch import _compat
 from gradquorum.torch.pool.captures import ForeignTensorError
+from gradquorum.torch.pool.compiled import load_script, reduce_compiled
 
 
 def by_value(thing: Any) -> Any:
@@ -84,8 +85,34 @@ def as_input(thing: Any) -> Any:
     if type(thing).__base__ is torch.fx.GraphModule:  # pickle would trace its code again, which may change it
         attributes = {name: value for name, value in vars(thing).items() if name != _compat.GRAPH_ATTRIBUTE}
         return _module_with, (type(thing).forward,), attributes, None, None, set_attributes
+    if (reduced := reduce_compiled(thing)) is not NotImplemented:
+        return reduced
     return by_value(thing)
 
 
 def _module_with(forward: Any) -> Any:
     return type("GraphModule", (torch.nn.Module,), {"forward": forward})()
+
+
+def as_variable(thing: object) -> Any:
+    """Send what a module of the user's holds. The model's own layers and parameters have been dealt with before."""
+    if isinstance(thing, torch.optim.Optimizer):  # Its state is as large as the model, and may be on the shards.
+        settings = {"defaults": thing.defaults, "param_groups": thing.param_groups}
+        return object.__new__, (type(thing),), settings, None, None, set_attributes
+    if type(thing) is torch.nn.Parameter:  # A teacher may have some. A worker refuses a loss that trains one.
+        return reduce_parameter(thing)
+    if isinstance(thing, torch.jit.RecursiveScriptModule):
+        return load_script, (thing.save_to_buffer(),)
+    if isinstance(thing, torch.Tensor):
+        return as_input(thing)
+    return as_state(thing)
+
+
+def reduce_parameter(parameter: torch.Tensor) -> tuple[Any, ...]:
+    """Send a parameter with its class and attributes, but without its hooks and its `.grad`."""
+    arguments = type(parameter), parameter.detach().as_subclass(torch.Tensor), parameter.requires_grad
+    return _parameter, arguments, vars(parameter) or None, None, None, set_attributes
+
+
+def _parameter(kind: type[torch.Tensor], data: torch.Tensor, requires_grad: bool) -> torch.Tensor:
+    return _compat.make_subclass(kind, data, requires_grad)

@@ -8,12 +8,12 @@ from typing import Any, NamedTuple
 import torch
 
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.pool.pickling import Known, Packer, unpack
+from gradquorum.pool.pickling import Dialect, Known, Packer, unpack
 from gradquorum.pool.worker import AbstractJob, Answer, Task, seeded
 from gradquorum.torch import _compat
 from gradquorum.torch.nn.fuse import fuse_bag
 from gradquorum.torch.pool.captures import foreign_tensor, name_in
-from gradquorum.torch.pool.pickling import as_state, by_value, has_graph
+from gradquorum.torch.pool.pickling import as_state, as_variable, by_value, has_graph
 from gradquorum.torch.pool.placement import AbstractLink, write_error
 from gradquorum.torch.pool.state import Change, ModelState
 
@@ -127,6 +127,13 @@ class Job(AbstractJob):
             packer.add((loss.item(), output, gradients, note), "the output of loss_of", by_value).finish(),
             list(changes),
         )
+
+    def dialect(self) -> Dialect:
+        return Dialect(self._known, as_variable)
+
+    def reusable(self) -> object:
+        """Keep the parameters' memory mapped, which saves the next job a fault for each page."""
+        return [one.detach() for one in self._model.parameters.values() if type(one) is torch.nn.Parameter]
 
     def _identities(self) -> dict[str, tuple[Any, ...]]:
         """Return what differs once a parameter is replaced, given other data, or written to as autograd sees."""

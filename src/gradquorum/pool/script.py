@@ -1,0 +1,90 @@
+"""Makes the code of a script or a notebook, which travels by value, behave in a worker as that of a module does."""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import linecache
+import marshal
+import re
+import sys
+from collections.abc import Callable, Mapping
+from types import CodeType, FunctionType, ModuleType
+from typing import Any
+
+_script = ModuleType("__main__")
+"""In a worker, the globals of the script's functions. `torch.compile` looks them up in `sys.modules`."""
+_codes: dict[tuple[str, CodeType], CodeType] = {}
+_classes: dict[str, type] = {}
+"""The script's code and classes stay the same objects from job to job, so that what was compiled for them is reused."""
+
+CachedFunction = type(functools.cache(len))
+_DISPATCHING = functools.singledispatch(len).__code__  # type: ignore[attr-defined]
+_INTERNAL = re.compile(r"__|.*_\d{6,}_c\d")
+
+
+def is_internal(name: str) -> bool:
+    """Tell whether a global variable is one that Python or `torch.compile` has made for its own process."""
+    return _INTERNAL.match(name) is not None
+
+
+def script_globals(basics: Mapping[str, object]) -> dict[str, Any]:
+    """Make the script this worker's main module, and return its globals."""
+    sys.modules["__main__"] = _script
+    vars(_script).update(basics)
+    return vars(_script)
+
+
+def clear_script() -> None:
+    """Drop the variables that the last job has brought."""
+    for name in list(vars(_script)):
+        if not is_internal(name):
+            delattr(_script, name)
+
+
+def same_code(code: CodeType) -> CodeType:
+    """Return the first code object that was equal to this one."""
+    return _codes.setdefault((code.co_filename, code), code)
+
+
+def keep_class(kind: type) -> None:
+    """Keep a class of the script alive until another takes its name. cloudpickle then reuses it."""
+    if kind.__module__ == "__main__":
+        _classes[kind.__qualname__] = kind
+
+
+def show_lines(file: str, lines: list[str]) -> None:
+    """Have tracebacks and `inspect` show these lines for a file, which may have changed or be a notebook's cell."""
+    linecache.cache[file] = sum(map(len, lines)), None, lines, file
+
+
+def load_code(content: bytes, lines: list[str]) -> CodeType:
+    """Return marshalled code. Unlike cloudpickle's copy it has its file's name, which debuggers need."""
+    code: CodeType = marshal.loads(content)
+    if lines:
+        show_lines(code.co_filename, lines)
+    return code
+
+
+def reduce_idiom(thing: Any) -> Any:
+    """Return how to rebuild what the decorators of `functools` make, or a module of a class of its own."""
+    if type(thing) is CachedFunction:
+        return _cached, (thing.__wrapped__, thing.cache_parameters())
+    if type(thing) is functools.cached_property:
+        return functools.cached_property, (thing.func,), {"attrname": thing.attrname}
+    if type(thing) is FunctionType and thing.__code__ is _DISPATCHING:
+        return _dispatching, (dict(vars(thing)["registry"]),)
+    if isinstance(thing, ModuleType) and type(thing) is not ModuleType and sys.modules.get(thing.__name__) is thing:
+        return importlib.import_module, (thing.__name__,)
+    return NotImplemented
+
+
+def _cached(function: Callable[..., object], options: dict[str, Any]) -> object:
+    return functools.lru_cache(**options)(function)
+
+
+def _dispatching(registry: dict[type, Callable[..., object]]) -> object:
+    function = functools.singledispatch(registry[object])
+    for kind, implementation in registry.items():
+        function.register(kind, implementation)
+    return function

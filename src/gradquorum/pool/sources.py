@@ -1,0 +1,153 @@
+"""The source of the user's modules. Workers import the text that the chief has read, whatever the files hold by now."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import importlib
+import importlib.util
+import os
+import sys
+import sysconfig
+import threading
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import CodeType, ModuleType
+from typing import NamedTuple
+
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.pool.script import show_lines
+
+
+class Source(NamedTuple):
+    """The file of a module, and its text."""
+
+    path: str
+    text: str
+
+
+_read: dict[str, tuple[ModuleSpec, Source]] = {}
+"""The sources that this process has read. Reloading a module gives it a new spec, and it is then read again."""
+
+
+@functools.cache
+def is_users(file: str | None) -> bool:
+    """Tell whether a file is Python source that belongs neither to Python, nor to an installed package, nor to us."""
+    libraries = sysconfig.get_path("stdlib"), os.path.dirname(os.path.dirname(__file__)) + os.sep
+    return file is not None and file.endswith(".py") and "-packages" not in file and not file.startswith(libraries)
+
+
+def users_modules() -> dict[str, ModuleType]:
+    """Return the user's modules that this process has imported, without the script."""
+    return {
+        name: module
+        for name, module in sys.modules.copy().items()
+        if type(module) is ModuleType
+        and is_users(vars(module).get("__file__"))
+        and module.__name__ == name != "__main__"
+    }
+
+
+def read_sources() -> dict[str, Source]:
+    """Return the source of each module that was imported from a file of the user's, as it was when first asked for."""
+    sources = {}
+    for name, module in users_modules().items():
+        spec = module.__spec__
+        if spec is None or type(spec.loader) is not SourceFileLoader:
+            continue
+        if name not in _read or _read[name][0] is not spec:
+            try:
+                _read[name] = spec, Source(spec.loader.path, spec.loader.get_source(name) or "")
+            except (ImportError, SyntaxError, UnicodeError):
+                continue  # A worker that needs this module will name it.
+        sources[name] = _read[name][1]
+    return sources
+
+
+class LateImport(BaseException):
+    """Stops a task that has imported a module whose variables have not been compared with the chief's."""
+
+
+class Importer:
+    """A worker's finder of modules. It comes before all others, and finds those whose source the chief has sent."""
+
+    def __init__(self) -> None:
+        self.sources: dict[str, Source] = {}
+        self._watched: Collection[str] = ()
+        self._thread: int | None = None
+        """The thread that runs a task, unless it is inside an import."""
+        self._late: list[ModuleType] = []
+
+    def adopt(self, sources: Mapping[str, Source]) -> None:
+        """Import from these sources from now on, and reload the modules that the chief has reloaded."""
+        if self not in sys.meta_path:
+            sys.meta_path.insert(0, self)
+        changed = [name for name, source in sources.items() if self.sources.get(name, source) != source]
+        self.sources.update(sources)
+        for name in [name for name in changed if name in sys.modules]:
+            importlib.reload(sys.modules[name])
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        """Return how to import a module, or None to leave it to the other finders."""
+        if name not in self.sources:
+            return None
+        file = self.sources[name].path
+        if not os.path.exists(file):
+            # Another machine may have the module elsewhere, with the data that it reads beside it.
+            file = getattr(PathFinder.find_spec(name, path), "origin", None) or file
+        return importlib.util.spec_from_file_location(name, file, loader=_Loader(name, file))
+
+    @contextlib.contextmanager
+    def watching(self, names: Collection[str]) -> Iterator[None]:
+        """Return a block that ends with `LateImport` if it imports one of these modules."""
+        self._watched = names
+        self._thread = threading.get_native_id()
+        try:
+            yield
+        finally:
+            self._thread = None
+            while self._late:  # Python has dropped them because of the exception, but they are complete.
+                module = self._late.pop()
+                sys.modules[module.__name__] = module
+                package, _, name = module.__name__.rpartition(".")
+                if package in sys.modules:
+                    setattr(sys.modules[package], name, module)
+
+    @contextlib.contextmanager
+    def importing(self, module: ModuleType) -> Iterator[None]:
+        """Return the block in which a module's code runs. Only the outermost import stops a task."""
+        if self._thread != threading.get_native_id() or module.__name__ not in self._watched:
+            yield
+            return
+        self._thread = None
+        try:
+            yield
+        finally:
+            self._thread = threading.get_native_id()
+        self._late.append(module)
+        raise LateImport
+
+    def check(self) -> None:
+        """Raise `LateImport` again if the user's code has swallowed it."""
+        if self._late:
+            raise LateImport
+
+
+IMPORTER = Importer()
+
+
+class _Loader(SourceFileLoader):
+    def get_code(self, fullname: str) -> CodeType:
+        text = IMPORTER.sources[fullname].text
+        show_lines(self.path, [f"{line}\n" for line in text.split("\n")])
+        try:
+            return compile(text, self.path, "exec", dont_inherit=True)
+        except SyntaxError as error:
+            raise InvalidArgumentError(
+                f"module {fullname}: expected the code that this program has imported, got a file that was edited "
+                f"before the pool could read it: {error}. Mend the file, and reload the module or start again"
+            ) from error
+
+    def exec_module(self, module: ModuleType) -> None:
+        with IMPORTER.importing(module):
+            super().exec_module(module)

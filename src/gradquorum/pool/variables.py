@@ -1,0 +1,266 @@
+"""The variables of a module and of its classes: how to list, compare and pack them. Functions are variables too."""
+
+from __future__ import annotations
+
+import contextlib
+import dis
+import enum
+import functools
+import importlib
+import io
+import mmap
+import pickle
+import sys
+import zlib
+from collections.abc import Iterator
+from types import CodeType, FunctionType, ModuleType
+from typing import Any, NamedTuple
+
+import cloudpickle
+import numpy as np
+
+from gradquorum.pool.pickling import (
+    Call,
+    Dialect,
+    Packer,
+    is_importable,
+    is_own_generator,
+    reduce_generator,
+)
+from gradquorum.pool.script import CachedFunction, is_internal, reduce_idiom
+from gradquorum.pool.sources import is_users
+
+Digest = tuple[int, int]
+"""The length and the CRC-32 of a value's pickle."""
+
+_METHODS = FunctionType, staticmethod, classmethod, property, functools.cached_property, CachedFunction
+_FILES = io.TextIOWrapper, io.BufferedReader, io.BufferedWriter
+_FAST_BYTES = 1 << 28
+"""Without its memo, pickle repeats shared lists and dicts. After so many bytes we start again with the memo."""
+
+
+class Name(NamedTuple):
+    """Where a variable is. The path has dots if it leads into a class."""
+
+    module: str
+    path: str
+
+    def __str__(self) -> str:
+        return f"{self.module}.{self.path}"
+
+    def locate(self) -> tuple[object, str]:
+        """Return the module or class that has the variable, and its name there."""
+        *classes, attribute = self.path.split(".")
+        return functools.reduce(getattr, classes, sys.modules[self.module]), attribute
+
+    def defines(self, thing: object) -> bool:
+        """Tell whether pickle would refer to a function or class by this name."""
+        return (getattr(thing, "__module__", None), getattr(thing, "__qualname__", None)) == self
+
+
+def variables_of(module: ModuleType) -> Iterator[tuple[Name, object]]:
+    """Yield the variables of a module, and those of the classes that it defines."""
+    for key, value in vars(module).copy().items():
+        name = Name(module.__name__, key)
+        is_submodule = value is sys.modules.get(str(name), name)
+        if key.isidentifier() and not is_internal(key) and not is_submodule:
+            yield from _with_members(name, value)
+
+
+def _with_members(name: Name, value: Any) -> Iterator[tuple[Name, object]]:
+    yield name, value
+    if issubclass(type(value), type) and name.defines(value):
+        for key, member in _members(value).items():
+            yield from _with_members(Name(name.module, f"{name.path}.{key}"), member)
+
+
+def _members(kind: type) -> dict[str, object]:
+    members: dict[str, object] = {"__bases__": kind.__bases__}
+    for key, value in vars(kind).items():
+        is_machinery = is_internal(key) or key == "_abc_impl" or (issubclass(kind, enum.Enum) and key[0] == "_")
+        if type(value) in _METHODS or not is_machinery:
+            members[key] = value
+    return members
+
+
+def _home(function: FunctionType) -> str | None:
+    """Return the name of the module whose globals a function uses, if a worker can import it."""
+    name: str = function.__globals__.get("__name__", "__main__")
+    if name == "__main__" or name in cloudpickle.list_registry_pickle_by_value():
+        return None
+    if getattr(sys.modules.get(name), "__dict__", None) is not function.__globals__:
+        return None
+    return name
+
+
+def _reduce_mapped(thing: Any) -> Any:
+    """Refer to an array that maps a file by that file, which may be larger than the memory."""
+    if type(thing) is not np.memmap or thing.filename is None or thing.mode == "c":
+        return NotImplemented
+    whole: Any = thing
+    while not isinstance(whole.base, mmap.mmap):
+        whole = whole.base
+    offset = whole.offset + thing.ctypes.data - whole.ctypes.data
+    file = Call(np.memmap, (thing.filename, "uint8", thing.mode.replace("w", "r")))
+    return np.ndarray, (thing.shape, thing.dtype, file, offset, thing.strides)
+
+
+# Comparing
+
+
+def digest_of(value: object, dialect: Dialect) -> Digest | None:
+    """Return what differs between two processes if their values differ; None if the value cannot be read."""
+    for is_fast in True, False:  # The fast way fails for lists and dicts that contain themselves.
+        with contextlib.suppress(Exception):
+            checksum = _Checksum(is_fast)
+            _Digester(checksum, dialect).dump(value)
+            return checksum.length, checksum.crc
+    return None
+
+
+class _Checksum:
+    def __init__(self, is_fast: bool) -> None:
+        self.is_fast = is_fast
+        self.length = 0
+        self.crc = 0
+
+    def write(self, content: bytes) -> None:
+        self.length += len(content)
+        if self.is_fast and self.length > _FAST_BYTES:
+            raise OverflowError
+        self.crc = zlib.crc32(content, self.crc)
+
+    def add_array(self, buffer: pickle.PickleBuffer) -> None:
+        self.crc = zlib.crc32(buffer.raw(), self.crc)
+
+
+class _Digester(pickle.Pickler):
+    """Writes a description of a value, which is never unpickled. A part that does not pickle counts as its type."""
+
+    def __init__(self, checksum: _Checksum, dialect: Dialect) -> None:
+        super().__init__(checksum, protocol=5, buffer_callback=checksum.add_array)
+        self.fast = checksum.is_fast
+        self._dialect = dialect
+        self._seen: dict[int, tuple[int, object]] = {}
+        """The number of each object. Holding the object keeps its `id` from being reused."""
+
+    def reducer_override(self, thing: Any) -> Any:
+        if thing is tuple:
+            return NotImplemented
+        if id(thing) in self._seen:
+            return tuple, (self._seen[id(thing)][0],)
+        self._seen[id(thing)] = len(self._seen), thing
+        try:
+            return tuple, tuple(self._describe(thing))
+        except RecursionError:
+            raise
+        except Exception:
+            return tuple, (type(thing),)
+
+    def _describe(self, thing: Any) -> Any:
+        if id(thing) in self._dialect.known.places:
+            return "known", self._dialect.known.places[id(thing)]
+        if isinstance(thing, type):
+            if is_importable(thing):
+                return thing.__module__, thing.__qualname__
+            return thing.__qualname__, _members(thing)
+        if isinstance(thing, FunctionType):
+            return _describe_function(thing)
+        if isinstance(thing, CodeType):
+            return thing.co_code, thing.co_names, thing.co_varnames, [_ordered(one) for one in thing.co_consts]
+        if isinstance(thing, ModuleType):
+            return [thing.__name__]
+        if isinstance(thing, _FILES):
+            return type(thing), thing.name
+        reduced = self._reduce(thing)
+        if isinstance(reduced, str):
+            return [reduced]
+        return *reduced[:3], *[list(items or ()) for items in reduced[3:5]]
+
+    def _reduce(self, thing: Any) -> Any:
+        for reduce in reduce_idiom, _reduce_mapped, _reduce_global_generator, self._dialect.reduce:
+            if (reduced := reduce(thing)) is not NotImplemented:
+                return reduced
+        if type(thing) in Packer.dispatch_table:
+            return Packer.dispatch_table[type(thing)](thing)
+        return thing.__reduce_ex__(5)
+
+
+def _describe_function(function: FunctionType) -> tuple[object, ...]:
+    home = _home(function)
+    if home is not None and not is_users(function.__globals__.get("__file__")):
+        # The closure of a library's decorator holds its caches, which differ without harm.
+        wrapped = vars(function).get("__wrapped__")
+        if wrapped is not None or is_importable(function):
+            return home, function.__qualname__, wrapped, vars(function).get("registry")
+    used: object = home
+    if home is None:
+        used = [function.__globals__.get(name) for name in _globals_in(function.__code__)]
+    return function.__code__, function.__defaults__, function.__kwdefaults__, function.__closure__, vars(function), used
+
+
+def _globals_in(code: CodeType) -> Iterator[str]:
+    for instruction in dis.get_instructions(code):
+        if instruction.opname == "LOAD_GLOBAL":
+            yield instruction.argval
+        elif isinstance(instruction.argval, CodeType):
+            yield from _globals_in(instruction.argval)
+
+
+def _ordered(constant: object) -> object:
+    """Sort a set, whose order depends on the process."""
+    if isinstance(constant, frozenset):
+        return sorted(constant, key=repr)
+    return constant
+
+
+def _reduce_global_generator(thing: object) -> Any:
+    if is_own_generator(thing):
+        return NotImplemented
+    return reduce_generator(thing)
+
+
+# Sending
+
+
+class VariablePacker(Packer):
+    """Packs the value of one variable.
+
+    Attributes:
+        is_definition: whether it has the function that other pickles find under the variable's name.
+        is_of_job: whether it refers to a part of the job, such as the model.
+        has_generator: whether it holds a random generator that the pool does not seed.
+    """
+
+    def __init__(self, name: Name, dialect: Dialect) -> None:
+        super().__init__(dialect.known)
+        self._name = name
+        self._reduce = dialect.reduce
+        self.is_definition = False
+        self.is_of_job = False
+        self.has_generator = False
+
+    def reducer_override(self, thing: Any) -> Any:
+        if isinstance(thing, _FILES) and thing not in (sys.stdout, sys.stderr):
+            raise TypeError("cannot pickle an open file")
+        self.is_of_job |= id(thing) in self._known.places
+        self.has_generator |= is_own_generator(thing)
+        for reduce in _reduce_mapped, _reduce_global_generator:
+            if (reduced := reduce(thing)) is not NotImplemented:
+                return reduced
+        return super().reducer_override(thing)
+
+    def _goes_by_name(self, function: Any) -> bool:
+        if self._name.defines(function):
+            self.is_definition = True
+            return False
+        return super()._goes_by_name(function)
+
+    def _copy_function(self, function: FunctionType) -> Any:
+        """Let a module's function use that module's globals in the worker, and no copy of them."""
+        home = _home(function)
+        if home is None:
+            return super()._copy_function(function)
+        make, (code, _, *others), (attributes, slots), *rest = super()._copy_function(function)
+        own_globals = Call(vars, (Call(importlib.import_module, (home,)),))
+        return make, (code, own_globals, *others), (attributes, {**slots, "__globals__": {}}), *rest
