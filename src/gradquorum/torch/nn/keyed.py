@@ -54,6 +54,18 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
         """Return True, as for any module, also while the table is empty."""
         return True
 
+    def __getattr__(self, name: str) -> Any:
+        """Explain the failure of a loader that takes the keys of a `state_dict` for attributes."""
+        try:
+            return super().__getattr__(name)
+        except AttributeError as error:
+            if name == "weight" or name not in STATE_KEYS:
+                raise
+            raise AttributeError(
+                f"{error}: that is only a key of its state_dict. A keyed table cannot be loaded tensor by tensor, as "
+                "from_pretrained does; make the model, and use load_state_dict or safetensors.torch.load_model"
+            ) from None
+
     def export_rows(self, since: int | None = None) -> KeyedRows:
         """Return the ids that have a row, with copies of their rows, as NumPy arrays.
 
@@ -98,6 +110,7 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
         for hook in _compat.load_hooks(self).values():
             hook(state, prefix, metadata, strict, missing, unexpected, errors)
         own = {key.removeprefix(prefix): value for key, value in state.items() if key.startswith(prefix)}
+        own = self.weight.own.completed(own)
         unexpected.extend(prefix + key for key in own if key not in STATE_KEYS)
         missing.extend(lacking := [prefix + key for key in STATE_KEYS if key not in own])
         if not lacking:

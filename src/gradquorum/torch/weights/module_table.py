@@ -8,6 +8,8 @@ from typing import Any
 import numpy as np
 import torch
 from msgspec import structs
+from numpy.typing import NDArray
+from torch import Tensor
 
 from gradquorum.core.engine import get_engine
 from gradquorum.core.errors import InvalidArgumentError
@@ -18,7 +20,9 @@ from gradquorum.tables.optimizers import RowOptimizer
 from gradquorum.tables.settings import Keying, TableSpec
 from gradquorum.tables.table import Part, TableLayout
 
-STATE_KEYS = "ids", "weight", "last", "pending_ids", "pending_counts", "pending_last", "clock", "seed", "init"
+_ROW_KEYS = "ids", "weight", "last"
+_PENDING_KEYS = "pending_ids", "pending_counts", "pending_last"
+STATE_KEYS = *_ROW_KEYS, *_PENDING_KEYS, "clock", "seed", "init"
 """Of a module's `state_dict`. ``init`` has the number of the distribution, and its two arguments."""
 _KINDS: list[Any] = [kind and kind.__name__ for kind in DISTRIBUTIONS]
 
@@ -116,7 +120,26 @@ class ModuleTable:
         keying, pending = self.table.keying, self.table.export_pending()
         numbers = self.table.clock, keying.seed, (_KINDS.index(keying.distribution), *keying.arguments)
         arrays = *self._rows().values(), pending["ids"], pending["counts"], pending["last"], *map(np.array, numbers)
-        return dict(zip(STATE_KEYS, map(torch.from_numpy, arrays), strict=True))
+        return dict(zip(STATE_KEYS, map(_with_own_address, arrays), strict=True))
+
+    def completed(self, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Return a state with the tensors that a saver has dropped, if the rest shows that they were empty."""
+        whole = dict(state)
+        if not isinstance(clock := state.get("clock"), Tensor):
+            return whole
+        is_untrained = not clock.any()
+        never_waits = self.table.keying.admit_after == 1
+        for keys, may_lack_all in (_ROW_KEYS, is_untrained), (_PENDING_KEYS, is_untrained or never_waits):
+            kept = [state[key] for key in keys if key in state]
+            if (kept or may_lack_all) and all(isinstance(one, Tensor) and not one.numel() for one in kept):
+                for key in keys:
+                    whole.setdefault(key, self._empty(key))
+        return whole
+
+    def _empty(self, key: str) -> Tensor:
+        if key == "weight":
+            return torch.empty(0, self.table.layout.spec.shape[1], device="cpu")
+        return torch.empty(0, dtype=torch.int64, device="cpu")
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Replace the table. `admit_after` and `evict_after` stay, like a learning rate.
@@ -129,6 +152,13 @@ class ModuleTable:
         drawing = {"distribution": _KINDS[int(init[0])], "arguments": tuple(init[1:].tolist()), "seed": int(seed)}
         parts = {"ids": ids, "rows": rows, "last": last}, {"ids": pending_ids, "counts": counts, "last": pending_last}
         self.replace(self.of(spec, structs.replace(self.table.keying, **drawing), int(clock), parts))
+
+
+def _with_own_address(array: NDArray[Any]) -> Tensor:
+    """Return an array as a tensor. Savers keep only one of the tensors that have one address, even of empty ones."""
+    if not array.size:
+        array = np.empty(array.shape, array.dtype)  # Unlike PyTorch, NumPy allocates a byte for it.
+    return torch.from_numpy(array)
 
 
 def _checked(state: Mapping[str, Any], spec: TableSpec) -> list[Any]:
