@@ -34,6 +34,7 @@ _VERSIONS = "1", "2"
 PART_NAME = r"rows-[0-9a-f]{16}-[0-9]+\.safetensors"
 HALF_WRITTEN = ".gradquorum-parameters.tmp"
 """Unlike the suffix of a round's file, which others may be writing in the same folder."""
+_SHARE_THE_FOLDER = "on a cluster all nodes must reach the folder, so put it on a shared file system"
 _PART_BYTES = 64_000_000 - (1 << 16)
 """The arrays of one file. The rest of its 64 MB is for the header."""
 _PART_ROWS = 1 << 20
@@ -120,10 +121,10 @@ def try_writing(folder: str) -> None:
         _write(folder, name, {})
         os.unlink(os.path.join(folder, name))
     except OSError as error:
-        words = (
-            f"expected a folder that {socket.gethostname()} can save to, got {error.strerror!r}; to train from one "
-            "that is only read, call load and give another checkpoint="
-        )
+        remedy = "to train from one that is only read, call load and give another checkpoint="
+        if isinstance(error, FileNotFoundError):
+            remedy = _SHARE_THE_FOLDER
+        words = f"expected a folder that {socket.gethostname()} can save to, got {error.strerror!r}; {remedy}"
         raise OSError(error.errno, words, folder) from error
 
 
@@ -273,7 +274,10 @@ def _read_part(folder: str, part: Part, layout: TableLayout) -> dict[str, NDArra
     try:
         arrays, metadata = read_arrays(path)
     except FileNotFoundError:
-        raise InvalidArgumentError(f"{path}: expected this file of the checkpoint, and it is missing") from None
+        raise InvalidArgumentError(
+            f"{path}: expected this file of the checkpoint, and it is missing on {socket.gethostname()}; "
+            f"{_SHARE_THE_FOLDER}"
+        ) from None
     if metadata[CHECKSUM] != part.checksum:
         raise InvalidArgumentError(f"{path}: expected the file that the manifest lists, got another: it is damaged")
     ids, (shape, dtype) = arrays.get("ids", np.empty(0)), layout.spec

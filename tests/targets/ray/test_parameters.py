@@ -241,6 +241,14 @@ def test_folder_that_the_shards_do_not_share_is_refused_and_keeps_its_checkpoint
     assert test_checkpoints.files_in(ours) == before
 
 
+def test_l10_automatic_folder_that_only_the_chief_has_is_refused_with_that_reason(group, tmp_path, monkeypatch):
+    with gq.Parameters(group, SGD(), checkpoint=tmp_path, checkpoint_every=5) as params, monkeypatch.context() as patch:
+        ask = params._store._maker.ask
+        patch.setattr(params._store._maker, "ask", lambda method, *_: ask(method, str(tmp_path / "absent")))
+        with pytest.raises(OSError, match="all nodes must reach the folder"):
+            step(params)
+
+
 def lose_tables(group):
     """Let the next update fail half-way on one shard."""
 

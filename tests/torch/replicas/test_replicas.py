@@ -367,3 +367,23 @@ def test_parameters_whose_padding_row_was_only_set_to_zero_are_not_saved(tmp_pat
     _, params = gqt.make_parameters(model, gq.optim.SGD(), checkpoint=tmp_path)
     params.close()
     assert list(tmp_path.iterdir()) == []
+
+
+def test_w9_layer_that_was_frozen_at_first_is_refused_as_such_and_the_advice_works():
+    model = nn.Sequential(nn.Linear(1, 1).requires_grad_(False), nn.Linear(1, 1))
+    group, params = gqt.make_parameters(model, SGD)
+    replica = gqt.make_replica(model, params).requires_grad_()
+    replica(torch.ones(1)).backward()
+    with pytest.raises(gq.InvalidArgumentError, match=r"0\.weight.* frozen at make_parameters"):
+        gqt.apply_grad(group, replica, local_step=0)
+    with pytest.raises(gq.InvalidArgumentError, match=r"0\.weight.* frozen at make_parameters"):
+        gqt.make_replica(model.requires_grad_(), params)
+
+    group, params = gqt.make_parameters(model, SGD)
+    replica = gqt.make_replica(model, params)
+    for step, is_trained in enumerate([False, True]):
+        replica[0].requires_grad_(is_trained)
+        replica(torch.ones(1)).backward()
+        gqt.apply_grad(group, replica, local_step=step)
+        params.update(1)
+        assert (params.export("0.bias").item() != model[0].bias.item()) == is_trained

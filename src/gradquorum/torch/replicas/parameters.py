@@ -23,6 +23,8 @@ from gradquorum.torch.tensors import DTYPES, check_parameters
 from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.table import TableWeight, check_params
 
+UNFREEZE_FIRST = "To train a layer only later, give it to make_parameters unfrozen, and freeze it on the replica"
+
 
 def make_parameters(
     model: torch.nn.Module,
@@ -191,7 +193,10 @@ def match_members(named: Mapping[str, Any], params: Parameters) -> dict[str, str
         parameter, table = named[name], tables.get(member)
         if table is None:
             if parameter.requires_grad or parameter.is_meta:
-                raise InvalidArgumentError(f"model: expected parameters named as in {list(tables)}, got {name!r}")
+                raise InvalidArgumentError(
+                    f"model: expected parameters named as in {list(tables)}, got {name!r}, which is of another model "
+                    f"or was frozen at make_parameters. {UNFREEZE_FIRST}"
+                )
             continue
         check_parameters([parameter])
         if (_shape_of(parameter), parameter.dtype) != (table.shape, DTYPES[table.dtype]):

@@ -17,7 +17,7 @@ from gradquorum.torch._compat import unguarded
 from gradquorum.torch.modules import EMBEDDINGS, check_model
 from gradquorum.torch.nn.embeddings import AbstractEmbedding
 from gradquorum.torch.replicas.copying import copy_with
-from gradquorum.torch.replicas.parameters import find_tables, match_members
+from gradquorum.torch.replicas.parameters import UNFREEZE_FIRST, find_tables, match_members
 from gradquorum.torch.weights.base import MemberWeight, lost_write
 from gradquorum.torch.weights.dense import DenseLayers, DenseWeight, HeldForward, has_values
 from gradquorum.torch.weights.table import Fetched, TableWeight
@@ -204,10 +204,15 @@ def offered_gradients(model: Any) -> Iterator[dict[str, Any]]:
             grad = parameter.grad if parameter.requires_grad else None
             if grad is None:
                 grads.setdefault(member or name, None)
+            elif member is None and dense is not None:
+                raise InvalidArgumentError(
+                    f"{name}: expected a gradient of values that are in Parameters, got one of an ordinary parameter, "
+                    f"which was frozen at make_parameters or has been added since. {UNFREEZE_FIRST}"
+                )
             elif member is None:
                 raise InvalidArgumentError(
                     f"{name}: expected a gradient of values that are in Parameters, got one of an ordinary parameter; "
-                    "use make_replica, and give the replica no new parameters"
+                    "use make_replica"
                 )
             else:
                 other = grads.get(member)  # of another module for the same table
