@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import gc
 import inspect
 import itertools
 import logging
 import math
 import os
 import reprlib
+import sys
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Mapping, Sequence
@@ -16,6 +18,7 @@ from typing import Any, Generic, NamedTuple, Self, TypeVar
 from gradquorum.core.errors import ClosedError, InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_count, check_flag, check_timeout
 from gradquorum.core.inputs.arrays import as_real
+from gradquorum.core.system.signals import HeldSignals
 from gradquorum.pool.actors import ActorCrew
 from gradquorum.pool.crew import AbstractCrew, InlineCrew, worker_environment
 from gradquorum.pool.dispatcher import Dispatcher, Plan
@@ -65,6 +68,12 @@ class AbstractWork(ABC, Generic[S]):
 
     def after_body(self) -> None:
         """Check what the loop's body has done."""
+
+    def before_last_step(self) -> None:
+        """Note that the next step is the last. It is called only if the batches have a length."""
+
+    def after_loop(self) -> None:
+        """Check what is still unchecked when the batches have run out, or the loop has been left."""
 
 
 class Steps(StaysInChief, Iterator[S]):
@@ -145,6 +154,23 @@ class _Supply:
         return _Batch(number, self._work.pack(batch, f"batch {number}"), weight)
 
 
+def _find_stateful(batches: object, depth: int = 4) -> object | None:
+    """Return the loader, sampler or dataset behind some batches whose position can be saved, if one is in sight."""
+    # A model may be iterable and has a `state_dict`, too, but it is callable.
+    if not depth or not isinstance(batches, Iterable) or callable(batches):
+        return None
+    if hasattr(type(batches), "state_dict"):
+        return batches
+    attributes = getattr(batches, "__dict__", {})
+    sources = [attributes.get(name) for name in ("iterable", "dataset", "sampler", "batch_sampler")]
+    if isinstance(batches, Iterator):
+        sources += gc.get_referents(batches)  # Generators, `enumerate` and `islice` show their source in no other way.
+    for source in sources:
+        if (found := _find_stateful(source, depth - 1)) is not None:
+            return found
+    return None
+
+
 class Chief:
     """Owns the workers of a pool, and runs one loop at a time on them.
 
@@ -167,6 +193,7 @@ class Chief:
         self.num_threads = check_count("threads_per_worker", threads_per_worker)
         self.step, self.is_inline = 0, not self._num_workers
         self._process, self._is_closed = os.getpid(), False
+        self._has_warned_of_prefetch = False
         self._steps: Callable[[], Steps[Any] | None] = lambda: None
 
     def start(self, modules: Sequence[str], is_on_ray: bool, worker_options: Any) -> None:
@@ -210,11 +237,15 @@ class Chief:
                     "expected one loop of a pool at a time, and the last is still open; finish it, or call its close()"
                 )
             last.close()
-        generator = self._run(make_work(), batches, weight, prefetch, timeout)
-        steps: Steps[S]
+        if prefetch:
+            self._check_prefetch(batches)
         try:
             length = -(-len(batches) // self.batches_per_step)
         except (TypeError, NotImplementedError):
+            length = None
+        generator = self._run(make_work(), batches, length, weight, prefetch, timeout)
+        steps: Steps[S]
+        if length is None:
             steps = Steps(generator)
         else:
             steps = _SizedSteps(generator)
@@ -222,17 +253,41 @@ class Chief:
         self._steps = weakref.ref(steps)
         return steps
 
+    def _check_prefetch(self, batches: object) -> None:
+        if not self._has_warned_of_prefetch and (source := _find_stateful(batches)) is not None:
+            self._has_warned_of_prefetch = True
+            _logger.warning(
+                "with prefetch=True, the %s is one step ahead of the training. If you save its state_dict() inside "
+                "the loop, a resumed training skips that step's batches; leave prefetch out, or save between loops",
+                type(source).__name__,
+            )
+
     def _run(
-        self, work: AbstractWork[S], batches: Any, weight: Any, prefetch: bool, timeout: float | None
+        self,
+        work: AbstractWork[S],
+        batches: Any,
+        length: int | None,
+        weight: Any,
+        prefetch: bool,
+        timeout: float | None,
     ) -> Generator[S, None, None]:
         supply = _Supply(work, batches, self.batches_per_step, weight)
+        count = 0
         while drawn := supply.draw():
+            count += 1
             self.check_open()
+            if count == length:
+                work.before_last_step()
             record = self._step(work, drawn, timeout, supply.prefetch if prefetch else None)
             self.step += 1
             if record is not None:
-                yield record
+                try:
+                    yield record
+                except GeneratorExit:
+                    break
                 work.after_body()
+        if not self._is_closed and not sys.is_finalizing():
+            work.after_loop()
 
     def _step(
         self, work: AbstractWork[S], drawn: list[_Batch], timeout: float | None, meanwhile: Callable[[], None] | None
@@ -256,11 +311,13 @@ class Chief:
             raise
 
     def close(self) -> bool:
-        """Stop the workers, and return whether there was anything to close."""
-        if self._is_closed or os.getpid() != self._process:
+        """Stop the workers, unless that has been done. In a forked child do nothing, and return False."""
+        if os.getpid() != self._process:
             return False
-        self._is_closed = True
-        self._end()
+        with HeldSignals() as signals:
+            signals.hold()
+            self._is_closed = True
+            self._end()
         return True
 
 

@@ -1,9 +1,10 @@
 """`gq.torch.WorkerPool` on one machine keeps its promises (docs/pool.md)."""
 
-import contextlib
+import collections
 import copy
 import dataclasses
 import gc
+import itertools
 import os
 import pickle
 import re
@@ -255,6 +256,127 @@ def test_late_unseen_write_to_a_large_buffer_is_an_error(pool_for):
             model.bank.data.add_(step.number == 5)
 
 
+def reverse(array):
+    array[:] = array[::-1].copy()
+
+
+LARGE = {  # How to make a value, write to it, and read a number that the write changes.
+    "order": (lambda: np.arange(100_000), reverse, lambda ids: ids[0]),
+    "signs": (lambda: np.ones(1 << 17), lambda all: np.negative(all, out=all), lambda all: all[0]),
+    "array in dict": (lambda: {0: np.zeros(100_000)}, lambda all: np.add.at(all[0], 9, 1), lambda all: all[0][9]),
+    "65 tensors": (lambda: [torch.zeros(()) for _ in range(65)], lambda all: all[9].add_(1), lambda all: all[9]),
+    "long list": (lambda: list(range(20_000)), list.reverse, lambda all: all[0]),
+    "long tuple": (lambda: tuple([0, 1] for _ in range(65)), lambda all: all[9].reverse(), lambda all: all[9][0]),
+    "long deque": (lambda: collections.deque(range(20_000)), lambda all: all.rotate(), lambda all: all[0]),
+    "deep": (lambda: [[[list(range(200))]]], lambda all: all[0][0][0].reverse(), lambda all: all[0][0][0][0]),
+    "objects": (lambda: np.array([0, 1], object), reverse, lambda all: all[0]),
+    "sparse": (lambda: torch.ones(2).to_sparse(), lambda all: all._values().data.add_(1), lambda all: all[0]),
+}
+
+
+@pytest.mark.parametrize("kind", LARGE)
+def test_w3_write_at_each_step_is_followed_whatever_the_size(pool_for, kind):
+    make, write, read = LARGE[kind]
+    model = nn.Linear(1, 1)
+    model.data = make()
+    for step in pool_for(model).backward(lambda model, _: (model.bias.sum(), float(read(model.data))), range(15)):
+        assert step.outputs == [float(read(model.data))] * 3
+        write(model.data)
+
+
+@pytest.mark.parametrize("kind", LARGE)
+def test_w3_late_write_is_an_error_before_the_loop_ends(pool_for, kind):
+    make, write, _ = LARGE[kind]
+    model = nn.Linear(1, 1)
+    with pytest.raises(gq.InvalidArgumentError, match=r"m\.data: expected writes"):
+        for step in pool_for(model).backward(lambda model, _: model.bias.sum(), range(24)):
+            if step.number == 1:
+                model.data = make()
+            if step.number == 5:
+                write(model.data)
+
+
+def test_w3_late_write_by_the_loss_is_an_error_before_the_loop_ends():
+    model = nn.Linear(1, 1)
+    model.bank = torch.zeros(100_000)
+    with gq.torch.WorkerPool(model, 0) as pool, pytest.raises(gq.InvalidArgumentError, match="bank: expected writes"):
+        list(pool.backward(lambda model, number: model.bias.sum() + model.bank.data.add_(number == 5)[0], range(8)))
+
+
+@pytest.mark.parametrize("breaks", [False, True])
+def test_w3_late_write_in_a_loop_of_unknown_length_gets_a_warning(caplog, breaks):
+    model = nn.Linear(1, 1)
+    model.order = np.arange(100_000)
+    model.constant = [Config(np.ones(3)), model.weight, object(), collections.OrderedDict(a="b"), np.int64(3)] * 20
+    model.constant.append(model.constant)
+    with gq.torch.WorkerPool(model, 0) as pool:
+        for step in pool.backward(lambda model, _: model.weight.sum(), iter(range(9))):
+            torch.optim.SGD(model.parameters()).step()
+            if step.number == 5:
+                reverse(model.order)
+            if step.number == 7 and breaks:
+                break
+    assert [message.split()[0] for message in caplog.messages] == ["order"]
+
+
+@pytest.mark.parametrize(("batches_per_step", "num_warnings"), [(1, 0), (2, 1)])
+def test_w4_metric_on_the_model_gets_one_warning_if_it_misses_batches(caplog, batches_per_step, num_warnings):
+    def loss_of(model, ids):
+        model.auc.update(ids / 30, ids % 2)
+        return model.bias.sum()
+
+    model = nn.Linear(1, 1)
+    model.auc = pytest.importorskip("torchmetrics").AUROC("binary")
+    with gq.torch.WorkerPool(model, 0, batches_per_step=batches_per_step) as pool:
+        list(pool.backward(loss_of, BATCHES[:4]))
+    assert len(model.auc.preds) == 4 // batches_per_step
+    assert ["auc," in message and "step.outputs" in message for message in caplog.messages] == [True] * num_warnings
+
+
+def test_w4_totals_get_a_warning_and_caches_and_batch_norm_get_none(caplog):
+    def loss_of(model, ids):
+        loss = model(ids)
+        model.count += len(ids)
+        model.total += loss.item()
+        model.losses.append(loss.item())
+        model.sums["loss"] += loss.detach()
+        model.hits += ids.bincount(minlength=30)
+        model.last = loss.detach()
+        model.memo[len(model.memo)] = 1
+        return loss
+
+    torch.manual_seed(0)
+    model = Net()
+    totals = {"count": 0, "total": 0.0, "losses": [], "sums": {"loss": 0}, "hits": torch.zeros(30)}
+    vars(model).update(totals, memo={})
+    with gq.torch.WorkerPool(model, 0, batches_per_step=2) as pool:
+        list(pool.backward(loss_of, BATCHES * 2))
+    assert sorted(re.search(r"adds to (\S+),", message)[1] for message in caplog.messages) == sorted(totals)
+
+
+@pytest.mark.parametrize(("step_seconds", "names"), [(0.05, ["history"]), (1, [])])
+def test_w4_state_that_takes_much_of_a_step_to_send_gets_one_warning(caplog, monkeypatch, step_seconds, names):
+    monkeypatch.setattr("gradquorum.torch.pool.advice.thread_time", itertools.count(0, 0.01).__next__)
+    monkeypatch.setattr("gradquorum.torch.pool.advice.monotonic", itertools.count(0, step_seconds).__next__)
+    model = nn.Linear(1, 1)
+    model.history = []
+    with gq.torch.WorkerPool(model, 0) as pool:
+        for step in pool.backward(lambda model, _: model.bias.sum(), range(25)):
+            model.history.append(step.loss)
+    assert [message.split()[0] for message in caplog.messages] == names
+
+
+@pytest.mark.filterwarnings("ignore:.*set_vital")
+@pytest.mark.parametrize("wrap", [lambda all: all, enumerate, lambda all: (one for one in itertools.islice(all, 3))])
+def test_w7_prefetch_from_a_loader_with_a_state_gets_one_warning(caplog, wrap):
+    stateful = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader(range(4))
+    plain = torch.utils.data.DataLoader(range(4))
+    with gq.torch.WorkerPool(nn.Linear(1, 1), 0) as pool:
+        for loader, prefetch, count in (plain, True, 0), (stateful, False, 0), (stateful, True, 1), (stateful, True, 1):
+            list(pool.backward(lambda model, _: model.bias.sum(), wrap(loader), prefetch=prefetch))
+            assert caplog.text.count("prefetch=True") == count
+
+
 def test_what_does_not_change_travels_once_and_a_view_sends_only_its_elements(workers, monkeypatch):
     (holder, pool), sizes = workers, []
     holder.add_module("m", nn.Embedding(1 << 18, 4, sparse=True))
@@ -416,12 +538,14 @@ def test_bad_model_is_refused(make, words):
         gq.torch.WorkerPool(make(), 0)
 
 
+@pytest.mark.filterwarnings(
+    r"ignore:os.fork\(\) was called.*JAX:RuntimeWarning"
+)  # Once started, JAX warns of each fork.
 def test_data_loader_with_workers_of_its_own_works(pool_for):
     loader = torch.utils.data.DataLoader(range(30), batch_size=4, num_workers=1, multiprocessing_context="fork")
     steps = pool_for(nn.Embedding(30, 1)).backward(lambda model, ids: (model(ids).sum(), ids), loader, prefetch=True)
-    with pytest.warns() if "jax" in sys.modules else contextlib.nullcontext():  # JAX warns of each fork
-        assert len(steps) == 3
-        assert torch.cat([ids for step in steps for ids in step.outputs]).tolist() == list(range(30))
+    assert len(steps) == 3
+    assert torch.cat([ids for step in steps for ids in step.outputs]).tolist() == list(range(30))
 
 
 def test_nothing_is_left_after_an_exception_and_the_model_is_an_ordinary_one():

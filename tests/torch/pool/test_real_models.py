@@ -192,11 +192,12 @@ def workers(libraries):
 
 @pytest.mark.frameworks
 @pytest.mark.parametrize("name", CASES)
-def test_model_learns_as_in_one_process(workers, name):
+def test_model_learns_as_in_one_process(workers, name, caplog):
     (models, pool), made = workers, make(name)
     models.clear()
     models[name] = made.model
     check_like_one_process(name, epochs_in(pool, name, made))
+    assert not [record.message for record in caplog.records if record.module == "advice"]
 
 
 @pytest.mark.ray

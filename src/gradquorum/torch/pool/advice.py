@@ -2,16 +2,29 @@
 
 from __future__ import annotations
 
+import collections
+import contextlib
 import logging
 import weakref
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from time import monotonic, thread_time
 from typing import Any
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from gradquorum.torch.pool.state import MAKE_IT_SEEN, Change, Key, ModelState
+from gradquorum.torch.pool.totals import Growth, is_metric
+
 _LARGE_TABLE = 1 << 20
 """Warn if an embedding with at least this many elements gets a dense gradient."""
+_SLOW_SECONDS = 0.001
+_SLOW_SHARE = 0.05
+_SLOW_SENDS = 10
+"""Warn of state whose packing takes that long, and that share of the time, this many times in a row.
+
+Packing is only the part of the cost that the chief can measure: the state must also travel and be unpacked.
+"""
 
 _logger = logging.getLogger("gradquorum")
 
@@ -26,6 +39,9 @@ class Advisor:
         self._model, self._seed, self._given = model, seed, set[str]()
         self._has_begun, self._with_gradient = False, set[int]()
         """The latter: the `id` of each parameter that got a gradient in this step, until an optimizer has had it."""
+        self._growths: dict[str, Growth] = {}
+        self._sent_at: dict[str, float] = {}
+        self._num_slow_sends = collections.Counter[str]()
         before_step = weakref.WeakMethod(self._before_step)
         hook = register_optimizer_step_pre_hook(lambda optimizer, *_: (call := before_step()) and call(optimizer))
         self.close = weakref.finalize(self, hook.remove)
@@ -55,6 +71,52 @@ class Advisor:
                     self._advise(
                         f"{name} gets a dense gradient, so each batch costs as much as the whole table: {remedy}"
                     )
+
+    def before_keeping(self, state: ModelState, changes: Mapping[Key, Change]) -> None:
+        """Look at the changes of a step's first batch, before they are made. Those of its other batches are dropped."""
+        for key, change in changes.items():
+            name = state.name_of(key)
+            module = state.module_of(key)
+            if name not in self._growths:
+                self._growths[name] = Growth(module)
+            if is_metric(module):
+                self._advise_of_total(name.rpartition(".")[0])
+            elif self._growths[name].shows_total(state.get(key), change.value):
+                self._advise_of_total(name)
+
+    def _advise_of_total(self, name: str) -> None:
+        self._advise(
+            f"loss_of adds to {name}, but the pool keeps only what the first batch of each step adds. To count all "
+            "batches, write `return loss, values` in loss_of, and add them in the loop's body: "
+            "`for values in step.outputs: ...`"
+        )
+
+    @contextlib.contextmanager
+    def sending(self, name: str) -> Iterator[None]:
+        """Surround the packing of an attribute or buffer that has changed."""
+        began = thread_time()
+        yield
+        cost = thread_time() - began
+        now = monotonic()
+        period = now - self._sent_at.get(name, now)
+        self._sent_at[name] = now
+        if cost < max(_SLOW_SECONDS, _SLOW_SHARE * period):
+            self._num_slow_sends[name] = 0
+            return
+        self._num_slow_sends[name] += 1
+        if self._num_slow_sends[name] == _SLOW_SENDS:
+            self._advise(
+                f"{name} slows the steps down, because the workers get all of it whenever it changes. If loss_of does "
+                "not read it, keep it outside the model, and fill it from step.outputs"
+            )
+
+    def after_loop(self, state: ModelState) -> None:
+        """Look for changes that the last steps have missed. It is no error, as they may have come after those steps."""
+        for name in state.unseen_changes():
+            self._advise(
+                f"{name} has been written to in a way that the pool does not see at once in so large a value. Any "
+                f"steps of this loop after that write have used the old values; {MAKE_IT_SEEN}"
+            )
 
     def _before_step(self, optimizer: Any) -> None:
         ours = [one for group in optimizer.param_groups for one in group["params"] if id(one) in self._with_gradient]

@@ -18,7 +18,7 @@ from gradquorum.torch.pool.captures import ForeignTensorError, foreign_tensor, n
 from gradquorum.torch.pool.pickling import as_input, as_state, as_variable, has_graph, reduce_parameter
 from gradquorum.torch.pool.placement import AbstractPlacement
 from gradquorum.torch.pool.state import Change, Key, ModelState
-from gradquorum.torch.pool.worker import SETTINGS, Job, Model, Settings
+from gradquorum.torch.pool.worker import LAST_STEP, SETTINGS, Job, Model, Settings
 from gradquorum.torch.tensors import like_parameter
 
 
@@ -63,6 +63,7 @@ class Backward(AbstractWork[BackwardStep]):
         """Without `threads`, the job stays in this process."""
         self._root, self._loss_of, self._placement = root, loss_of, placement
         self._num_threads, self._is_inline, self._advisor = threads, threads is None, advisor
+        self._is_last_step = False
         self._structure: Any = None
         self._follow_structure()
 
@@ -122,9 +123,19 @@ class Backward(AbstractWork[BackwardStep]):
         settings = Settings.of(self._model.parameters.values())
         if settings != self._settings:
             self._settings, self._parcels[SETTINGS] = settings, Parcel(Packer().add(settings, "settings").finish())
-        for key in self._state.changes():
-            self._pack_state(key)
+        for key in self._state.changes(audits_all=self._is_last_step):
+            with self._advisor.sending(self._state.name_of(key)):
+                self._state.begin_audits(key)
+                self._pack_state(key)
+        self._is_last_step = False
         return self._placement.begin()
+
+    def before_last_step(self) -> None:
+        self._is_last_step = True
+        self._parcels[LAST_STEP] = Parcel(b"")
+
+    def after_loop(self) -> None:
+        self._advisor.after_loop(self._state)
 
     def _pack_state(self, key: Key) -> None:
         value, name = self._state.get(key), f"model: {self._state.name_of(key)}"
@@ -149,6 +160,8 @@ class Backward(AbstractWork[BackwardStep]):
         changes, answers = zip(*(unpack(result, self._known) for result in results), strict=True)
         losses, outputs, gradients, notes = zip(*answers, strict=True)
         sums = _summed([self._placement.collect(notes), *gradients])
+        if len(results) > 1:
+            self._advisor.before_keeping(self._state, changes[0])
         for key in self._with_graph:  # the first batch began with None, and unless it says otherwise has left that
             self._state.set(key, None)
         for key, (value, is_in_place) in changes[0].items():

@@ -69,6 +69,7 @@ class WorkerPool(AbstractPool):
         check_model(model)
         self._chief = Chief(num_workers, batches_per_step, seed, threads_per_worker)
         self._model, self._advisor = model, Advisor(model, seed)
+        self._is_closed = False
         self._placement: AbstractPlacement = (
             SharedPlacement(model, self._chief.batches_per_step)
             if target is None
@@ -102,7 +103,8 @@ class WorkerPool(AbstractPool):
             batches: any iterable of things that pickle, such as a `DataLoader`, or file names for `loss_of` to load. If
                 it has a `len`, so has the result.
             weight: returns the weight of a batch, such as its number of examples. It runs in this process.
-            prefetch: draw the next step's batches while the workers compute. A ``break`` then drops them.
+            prefetch: draw the next step's batches while the workers compute. A ``break`` then drops them, and so does
+                resuming from a loader's state that was saved in the loop.
             timeout: seconds for each step; None for no limit.
 
         Raises:
@@ -139,7 +141,14 @@ class WorkerPool(AbstractPool):
         return self._placement.parameters
 
     def close(self) -> None:
-        """End the workers, and make the model an ordinary one again. Twice does nothing."""
-        if self._chief.close():
+        """End the workers, and make the model an ordinary one again.
+
+        If it is interrupted, call it again. Once it has finished, further calls do nothing.
+
+        Raises:
+            UnavailableError: on Ray a shard has died. Model and optimizer refuse to be saved until you load them.
+        """
+        if self._chief.close() and not self._is_closed:
             self._advisor.close()
             self._placement.close()
+            self._is_closed = True

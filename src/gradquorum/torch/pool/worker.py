@@ -19,6 +19,8 @@ from gradquorum.torch.pool.state import Change, ModelState
 
 SETTINGS = 0
 """The key of the parcel with `Settings`. Those of the model's state are tuples, and those of the placement strings."""
+LAST_STEP = 1
+"""The key of an empty parcel, which says that the loop is about to end."""
 
 
 class Settings(NamedTuple):
@@ -82,12 +84,16 @@ class Job(AbstractJob):
             fuse_bag(module)  # its gradients will be merged anyway
         self._known, self._state = model.known(), ModelState(model.modules, list(model.parameters.values()))
         self._autocast_dtype, self._is_first = None, True
+        self._is_last_step = False
         if num_threads is not None:
             torch.set_num_threads(num_threads)
 
     def receive(self, key: Any, content: bytes) -> None:
         if isinstance(key, str):
             self._link.receive(key, content)
+            return
+        if key == LAST_STEP:
+            self._is_last_step = True
             return
         [value] = unpack(content, self._known)
         if key == SETTINGS:
@@ -119,7 +125,8 @@ class Job(AbstractJob):
             parameters[name].grad = None
         note = self._link.offer(gradients, task)
         gradients = {name: one.coalesce() if one.is_sparse else one for name, one in gradients.items()}
-        changes = self._state.changes()
+        changes = self._state.changes(audits_all=self._is_last_step)
+        self._is_last_step = False
         kept = {key: _without_graph(change) for key, change in changes.items()} if task.slot == 0 else {}
         packer = Packer(self._known, stays_here=self._is_inline)
         packer.add(kept, "the state that loss_of has left on the model", as_state)

@@ -68,6 +68,11 @@ def test_model_of_pytorch_geometric_trains_as_in_one_process(ray_cluster):
         name = pool.parameters._store._client.shared_name
         [step] = pool.backward(lambda model, batch: (model.loss(*batch), stamp_seen(name)), triples[:1])
         assert step.outputs == [stamp_seen(name)] != [(0, 0)]
+        # A large attribute that is reordered in place reaches the actors, too.
+        model.order = np.arange(100_000)
+        for step in pool.backward(lambda model, batch: (model.loss(*batch), model.order[0]), triples):
+            assert step.outputs[0] == model.order[0]
+            model.order[:] = np.roll(model.order, 1)
     torch.testing.assert_close(model.state_dict(), plain[0].state_dict(), rtol=1e-9, atol=1e-12)
 
 
@@ -102,5 +107,7 @@ def test_dead_shard_ends_the_loop_and_leaves_a_model_that_can_be_loaded(ray_clus
     with pytest.raises(gq.UnavailableError, match="resume from"):
         pool.close()
     assert np.isnan(model.weight.detach().numpy()).all()
+    with pytest.raises(gq.UnavailableError, match="weight: expected values to save"):
+        model.state_dict()
     model.load_state_dict(saved)
     assert model(torch.tensor(1)) == 1

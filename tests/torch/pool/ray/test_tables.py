@@ -7,6 +7,8 @@ import contextlib
 import copy
 import io
 import pickle
+import pkgutil
+import signal
 
 import pytest
 
@@ -230,6 +232,59 @@ def test_model_that_is_a_table_keeps_its_parameter_and_a_last_gradient():
     assert model.weight is weight and type(weight) is nn.Parameter and vars(weight) == {"note": "mine"}
     optimizer.step()
     assert pickle.loads(pickle.dumps(model)).weight.ravel().tolist() == [0, -0.5, 0, -0.5]
+
+
+@pytest.mark.parametrize("is_keyed", [False, True])
+def test_l4_lost_table_cannot_be_saved_until_it_is_loaded(monkeypatch, is_keyed):
+    def lose(*_):
+        raise gq.UnavailableError("lost")
+
+    model = nn.Sequential(gqt.KeyedEmbedding(1) if is_keyed else zeros()[0])
+    optimizer = gqt.optim.SparseAdam(model.parameters())
+    total(model, torch.tensor([1])).backward()
+    optimizer.step()
+    saved = copy.deepcopy([model.state_dict(), optimizer.state_dict()])
+    with pytest.raises(gq.UnavailableError), on_ray(model, optimizer) as pool:
+        monkeypatch.setattr(pool.parameters._store, "read_table", lose)
+    model.load_state_dict({}, strict=False)
+    for save in model.state_dict, optimizer.state_dict, lambda: pickle.dumps(model):
+        with pytest.raises(gq.UnavailableError, match=r"0\.weight: expected values to save"):
+            save()
+    model.load_state_dict(saved[0])
+    optimizer.load_state_dict(saved[1])
+    torch.testing.assert_close(pickle.loads(pickle.dumps(model)).state_dict(), saved[0])
+    torch.testing.assert_close(optimizer.state_dict()["state"], saved[1]["state"])
+
+
+@pytest.mark.parametrize(
+    "place",
+    [
+        "pool.crew.InlineCrew.close",
+        "torch.pool.ray.round.take_grad",
+        "targets.ray.client.store._Maker.ask_some",
+        "torch._compat.swap_contents",
+        "targets.ray.client.store.ShardStore.close",
+    ],
+)
+def test_l5_close_that_was_interrupted_finishes_when_called_again(monkeypatch, place):
+    def interrupted(*args, **options):
+        monkeypatch.undo()
+        result = pkgutil.resolve_name(f"gradquorum.{place}")(*args, **options)
+        signal.raise_signal(signal.SIGINT)
+        return result
+
+    model, optimizer = zeros()
+    pool = on_ray(model, optimizer)
+    params = pool.parameters
+    list(pool.backward(total, [torch.tensor(1)]))
+    monkeypatch.setattr(f"gradquorum.{place}", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        pool.close()
+    pool.close()
+    optimizer.step()
+    assert model.state_dict()["weight"].ravel().tolist() == [0, -1, 0, 0]
+    with pytest.raises(gq.ClosedError):
+        params.export("weight")
 
 
 def test_gradients_of_a_step_that_failed_never_count():

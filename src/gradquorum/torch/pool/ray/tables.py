@@ -14,12 +14,14 @@ from gradquorum.api.groups import AccumulatorGroup
 from gradquorum.api.internal import tables_of
 from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import ClosedError, InvalidArgumentError, InvalidDTypeError, UnavailableError
+from gradquorum.core.system.signals import HeldSignals
 from gradquorum.tables.initializers import Normal
 from gradquorum.tables.optimizers import SGD, RowOptimizer
 from gradquorum.tables.settings import Keying
 from gradquorum.tables.table import Part, TableLayout
 from gradquorum.torch import _compat
 from gradquorum.torch.modules import Usage, sparse_spec, survey
+from gradquorum.torch.pool.ray.lost import guard_module, guard_optimizer
 from gradquorum.torch.pool.ray.optimizers import STAYS, columns_of, group_of, num_updates_of, row_optimizer, state_of
 from gradquorum.torch.pool.ray.round import TableRound
 from gradquorum.torch.tensors import DTYPES
@@ -35,6 +37,8 @@ class MovedTable(NamedTuple):
     """The user's parameter, whose class and content change."""
     kind: type
     """Its own class."""
+    modules: list[torch.nn.Module]
+    """The embeddings that have it."""
     padding_ids: list[int]
     optimizer: Any
     """None for a frozen table that has none."""
@@ -57,11 +61,7 @@ def choose_tables(model: Any, optimizers: Sequence[Any]) -> dict[str, MovedTable
     Raises:
         InvalidArgumentError: one of them cannot work there.
     """
-    return {
-        usage.name: _check_table(usage.name, usage.weight, usage.embeddings, optimizers)
-        for usage in survey(model)
-        if _belongs_on_shards(usage)
-    }
+    return {usage.name: _check_table(usage, optimizers) for usage in survey(model) if _belongs_on_shards(usage)}
 
 
 def _belongs_on_shards(usage: Usage) -> bool:
@@ -70,7 +70,10 @@ def _belongs_on_shards(usage: Usage) -> bool:
     return usage.is_table and (usage.weight.is_meta or all(module.sparse for module in usage.embeddings))
 
 
-def _check_table(name: str, weight: Any, modules: list[Any], optimizers: Sequence[Any]) -> MovedTable:
+def _check_table(usage: Usage, optimizers: Sequence[torch.optim.Optimizer]) -> MovedTable:
+    name = usage.name
+    weight = usage.weight
+    modules = usage.embeddings
     if isinstance(weight, ShardedWeight):
         raise InvalidArgumentError(f"model: {name}: expected an ordinary table, got one of another pool; close that")
     if weight.dtype not in DTYPES.values():
@@ -89,7 +92,8 @@ def _check_table(name: str, weight: Any, modules: list[Any], optimizers: Sequenc
     keying = weight.own.table.keying if isinstance(weight, KeyedWeight) else None
     if keying is not None:
         check_optimizer(optimizer)
-    table = MovedTable(weight, type(weight), padding_ids, optimizer, rule, None, keying)
+    holders = [module for module, attribute in usage.owners if attribute == "weight"]
+    table = MovedTable(weight, type(weight), holders, padding_ids, optimizer, rule, None, keying)
     return table._replace(meta_state=table.state) if weight.is_meta else table
 
 
@@ -162,11 +166,11 @@ class ShardedTables:
                 self._is_gathered = was_gathered
 
     def close(self) -> None:
-        """Make the model and its optimizers ordinary for good, and end the shards.
+        """Make the model and its optimizers ordinary for good, and end the shards. If interrupted, call it again.
 
         Raises:
-            UnavailableError: the tables are lost. They are full of NaN then, or empty if keyed, ready for a
-                `load_state_dict`.
+            UnavailableError: the tables are lost. They are full of NaN then, or empty if keyed, and refuse to be
+                saved until something is loaded.
         """
         if self._is_closed:
             return
@@ -175,13 +179,23 @@ class ShardedTables:
             if coming:
                 self._gather(coming)
         except UnavailableError:
-            for name in coming:
-                self._adopt(
-                    name, self._new_columns(name, math.nan), 1, self._new_keyed(name, self._tables[name].keying)
-                )
-            self._finish()
+            with _uninterrupted():
+                for name in coming:
+                    self._give_up(name)
+                self._finish()
             raise
-        self._finish()  # not after another error, such as a lack of memory: the shards have the only copy
+        # After any other error, such as a lack of memory, the shards must stay: they have the only copy.
+        with _uninterrupted():
+            self._finish()
+
+    def _give_up(self, name: str) -> None:
+        """Put a stand-in, into which a checkpoint can be loaded, in place of a lost table."""
+        table = self._tables[name]
+        self._adopt(name, self._new_columns(name, math.nan), 1, self._new_keyed(name, table.keying))
+        for module in table.modules:
+            guard_module(name, module)
+        if table.optimizer is not None:
+            guard_optimizer(name, table.optimizer, table.weight)
 
     def _finish(self) -> None:
         self.round.abort()
@@ -235,18 +249,21 @@ class ShardedTables:
         with reporting_deaths():
             for name, content in contents.items():
                 self.round.store.write_table(name, content, num_updates_of(self._tables[name].state))
-        for name in names:
-            weight = ShardedWeight(self.params, name)
-            weight.table_round = self.round
-            _put(self._tables[name], weight, ShardedWeight, None)
+        with _uninterrupted():
+            for name in names:
+                weight = ShardedWeight(self.params, name)
+                weight.table_round = self.round
+                _put(self._tables[name], weight, ShardedWeight, None)
 
     def _gather(self, names: list[str]) -> None:
         """Bring tables into the chief, with their gradient. None changes until all are here."""
         if names:
-            self.round.fetch_gradients()
+            with _uninterrupted():
+                self.round.fetch_gradients()
         found = {name: self._read(name) for name in names}
-        for name, content in found.items():
-            self._adopt(name, *content)
+        with _uninterrupted():
+            for name, content in found.items():
+                self._adopt(name, *content)
 
     def _read(self, name: str) -> tuple[Part, int, ModuleTable | None]:
         columns = self._new_columns(name, 0.0)
@@ -286,6 +303,13 @@ class ShardedTables:
         _put(
             table, KeyedWeight(own) if own else torch.nn.Parameter(torch.from_numpy(columns["rows"])), table.kind, state
         )
+
+
+@contextlib.contextmanager
+def _uninterrupted() -> Iterator[None]:
+    with HeldSignals() as signals:
+        signals.hold()
+        yield
 
 
 def _put(table: MovedTable, content: Any, kind: type, state: dict[str, Any] | None) -> None:

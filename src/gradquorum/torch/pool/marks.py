@@ -1,0 +1,200 @@
+"""Two ways to tell that plain data has changed in place, without a copy of it.
+
+A `Glance` is cheap enough for each step, and says if it has skipped anything. `digest` reads all, whatever its size.
+Both know any other object, and a parameter, only by its identity.
+"""
+
+from __future__ import annotations
+
+import argparse
+import collections
+import dataclasses
+import operator
+import pickle
+import types
+import zlib
+from collections.abc import Container
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from gradquorum.torch import _compat
+from gradquorum.torch.pool.pickling import bytes_of
+
+SCALARS = frozenset({type(None), bool, int, float, complex, str, bytes})
+_SMALL_BYTES = 1 << 18
+"""A glance reads arrays up to this size, because `.data` and `BatchNorm` write without raising a tensor's version."""
+_MAX_ITEMS = 64
+"""A glance looks into the items of containers up to this length."""
+_MAX_REFERENCES = 1 << 14
+"""A glance notices a replaced item in containers up to this length."""
+_DEEP = 3
+_MAX_DEEP_ITEMS = 128
+"""In containers that are nested that deep, a glance looks at this many items in all. That also ends a cycle."""
+_ROW_WORDS = 1021
+"""The width of a checksum's grid. It is prime, so that its columns do not line up with those of the data."""
+_COMPRESSED = (torch.sparse_csr, torch.sparse_csc, torch.sparse_bsr, torch.sparse_bsc)
+
+
+class Glance:
+    """A quick look at a value.
+
+    Attributes:
+        mark: differs after a change that a glance can see. It is None for a value that cannot change in place.
+        is_partial: whether the value can also change in ways that only `digest` sees.
+    """
+
+    __slots__ = ("_num_deep_items", "_parameters", "is_partial", "mark")
+
+    def __init__(self, value: object, parameters: Container[int]) -> None:
+        """`parameters` has the `id` of each of the model's."""
+        self._parameters = parameters
+        self._num_deep_items = 0
+        self.is_partial = False
+        self.mark = self._mark(value, 0)
+
+    def _mark(self, value: object, depth: int) -> object:
+        if type(value) in SCALARS or id(value) in self._parameters:
+            return None
+        if isinstance(value, Tensor | np.ndarray):
+            return self._mark_array(value)
+        items = items_of(value)
+        if items is None:
+            return None
+        if depth >= _DEEP:
+            self._num_deep_items += len(items)
+        is_too_deep = depth >= _DEEP and self._num_deep_items > _MAX_DEEP_ITEMS
+        if is_too_deep or len(items) > _MAX_REFERENCES or (type(value) is tuple and len(items) > _MAX_ITEMS):
+            self.is_partial = True
+            return len(items)
+        keys = None
+        if isinstance(items, dict):
+            keys = list(items)
+            items = items.values()
+        parts = list(items)
+        if len(parts) > _MAX_ITEMS:
+            self.is_partial = True
+            return keys, _Same(parts)
+        marks = [self._mark(part, depth + 1) for part in parts]
+        if isinstance(value, tuple) and all(mark is None for mark in marks):
+            return None
+        return keys, _Same(parts), marks
+
+    def _mark_array(self, array: Tensor | np.ndarray) -> object:
+        has_bytes = is_dense(array)
+        checksum = None
+        if has_bytes and array.nbytes <= _SMALL_BYTES:
+            checksum = _checksum(array)
+        else:
+            self.is_partial = True
+        if isinstance(array, np.ndarray):
+            return array.shape, checksum
+        return array.shape, array.dtype, checksum, _version(array), has_bytes and array.data_ptr()
+
+
+def digest(value: object, parameters: Container[int]) -> object:
+    """Return what differs after any change of plain data, also one of its order."""
+    file = _SummingFile()
+    reader = _Reader(file, parameters)
+    reader.dump(value)
+    return file.checksum, _Same(reader.others)
+
+
+class _SummingFile:
+    checksum = 0
+
+    def write(self, content: bytes) -> None:
+        self.checksum = zlib.crc32(content, self.checksum)
+
+
+class _Reader(pickle.Pickler):
+    """Uses pickle as a fast walk over containers, which may have cycles. Its output is never unpickled."""
+
+    def __init__(self, file: _SummingFile, parameters: Container[int]) -> None:
+        super().__init__(file, protocol=5)
+        self._parameters = parameters
+        self.others: list[object] = []
+
+    def reducer_override(self, thing: object) -> Any:
+        if thing is object:
+            return NotImplemented
+        return object, (), self._content_of(thing)
+
+    def _content_of(self, thing: Any) -> object:
+        if is_dense(thing):
+            return tuple(thing.shape), _checksum(thing)
+        if isinstance(thing, np.ndarray):
+            return thing.tolist()
+        if isinstance(items := items_of(thing), dict):
+            return list(items.items())
+        if items is not None:
+            return list(items)
+        self.others.append(thing)
+        if not isinstance(thing, Tensor) or id(thing) in self._parameters:
+            return None
+        if thing.is_sparse:
+            return _version(thing), _checksum_if_dense(thing._indices()), _checksum_if_dense(thing._values())
+        if thing.layout in _COMPRESSED:
+            return _version(thing), _checksum_if_dense(thing.values())
+        return _version(thing)
+
+
+def _checksum_if_dense(tensor: Tensor) -> int:
+    return is_dense(tensor) and _checksum(tensor)
+
+
+def _version(tensor: Tensor) -> int | None:
+    if tensor.is_inference():
+        return None
+    return _compat.version_of(tensor)
+
+
+def _bytes(array: Tensor | np.ndarray) -> np.ndarray:
+    if isinstance(array, Tensor):
+        return np.asarray(bytes_of(array))
+    return np.ascontiguousarray(array).reshape(-1).view(np.uint8)
+
+
+def _checksum(array: Tensor | np.ndarray) -> int:
+    content = _bytes(array)
+    if len(content) <= _SMALL_BYTES:
+        return zlib.crc32(content.data)
+    # A word that moves leaves its row or its column, so their sums see order. They take a fifth of the time of a CRC.
+    end = len(content) - len(content) % (8 * _ROW_WORDS)
+    grid = content[:end].view(np.uint64).reshape(-1, _ROW_WORDS)
+    return zlib.crc32(b"".join([grid.sum(0), grid.sum(1), content[end:].data]))
+
+
+class _Same:
+    """Equal if it is of the same objects. It keeps them alive, so that no others can get their addresses."""
+
+    __slots__ = ("things",)
+
+    def __init__(self, things: list[object]) -> None:
+        self.things = things
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, _Same) or len(self.things) != len(other.things):
+            return False
+        return all(map(operator.is_, self.things, other.things))
+
+
+def is_dense(value: object) -> bool:
+    """Tell whether this is an array or a plain tensor whose numbers can be read as bytes."""
+    if isinstance(value, np.ndarray):
+        return not value.dtype.hasobject
+    if type(value) is not Tensor:
+        return False
+    return value.layout is torch.strided and value.is_cpu and not (value.is_quantized or value.is_nested)
+
+
+def items_of(value: object) -> Any:
+    """Return the container that holds a value's parts if it is plain data, and otherwise None."""
+    if isinstance(value, list | tuple | dict | set | collections.deque):
+        return value
+    is_record = isinstance(value, types.SimpleNamespace | argparse.Namespace) or dataclasses.is_dataclass(type(value))
+    if is_record and not isinstance(value, torch.nn.Module):
+        return getattr(value, "__dict__", None)
+    return None

@@ -1,0 +1,65 @@
+"""Keeps what stands in for a lost table from being saved over a good checkpoint."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from gradquorum.core.errors import UnavailableError
+from gradquorum.torch.weights.keyed import KeyedWeight
+from gradquorum.torch.weights.sharded import ShardedWeight
+
+
+def guard_module(name: str, module: nn.Module) -> None:
+    """Make an embedding refuse to be saved until its table has values again, in whichever way it gets them."""
+    stand_in = None
+    if isinstance(module.weight, KeyedWeight):
+        stand_in = module.weight.own.table
+
+    def is_lost() -> bool:
+        weight = module.weight
+        if isinstance(weight, KeyedWeight):
+            return weight.own.table is stand_in and not weight.num_rows()
+        return isinstance(weight, Tensor) and not isinstance(weight, ShardedWeight) and _is_all_nan(weight)
+
+    module.register_state_dict_pre_hook(_Guard(f"model: {name}", is_lost))
+
+
+def guard_optimizer(name: str, optimizer: Optimizer, weight: Tensor) -> None:
+    """Make an optimizer refuse to be saved until its state for a table, if it has any, is replaced."""
+    if stand_in := optimizer.state.get(weight):
+        # The mark goes when the state is replaced. It is a tensor, like all state that PyTorch's optimizers expect.
+        stand_in["is_lost"] = torch.tensor(True)
+
+        def is_lost() -> bool:
+            return "is_lost" in optimizer.state.get(weight, {})
+
+        optimizer.register_state_dict_pre_hook(_Guard(f"optimizer: {name}", is_lost))
+
+
+def _is_all_nan(weight: Tensor) -> bool:
+    return not weight.is_meta and bool(weight[:1].isnan().any() and weight.isnan().all())
+
+
+class _Guard:
+    """A hook that runs before `state_dict`. A pickle or a copy of its module meets it, too."""
+
+    def __init__(self, what: str, is_lost: Callable[[], bool]) -> None:
+        self._what = what
+        self._is_lost = is_lost
+
+    def __call__(self, *_: object) -> None:
+        if self._is_lost():
+            raise UnavailableError(
+                f"{self._what}: expected values to save, got none: they were lost when a shard of the pool died. Keep "
+                "your last checkpoint, and load it with load_state_dict"
+            )
+
+    def __reduce__(self) -> tuple[object, ...]:
+        self()
+        # The copy gets a built-in that accepts a hook's arguments and has no effect, so it loads without this package.
+        return functools.partial, (slice,)
