@@ -77,6 +77,7 @@ def test_t1_safetensors_loads_what_it_has_saved(tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore")
+@pytest.mark.soak_only
 def test_t1_lightning_resumes(tmp_path):
     lightning = library("lightning")
 
