@@ -142,6 +142,8 @@ class Original:
             raise TypeError("copies of a random generator would all repeat the same draws")
         packer = VariablePacker(name, self._reading.dialect)
         packer.dump(thing)
+        if packer.is_definition and packer.is_of_job:  # Each of the two would have to be loaded before the other.
+            raise TypeError("this function holds the pool's model, for example as a default argument")
         if packer.has_generator:
             self._name(name, "holds a random generator, whose copies in the workers all repeat the same draws")
         present = digest_of(thing, self._reading.dialect)

@@ -55,6 +55,9 @@ def test_w1_devices_a_teacher_and_the_model_itself_in_a_module_are_the_chiefs(fi
                     assert step.loss == pytest.approx(setup.loss_of(None, ids).item())
                 setup.optimizer.step()
             setup.scheduler.step()
+        exec("def validate(model=model): pass", vars(setup))
+        with pytest.warns(UserWarning, match=r"setup\.validate .* holds the pool's model"):
+            list(pool.backward(setup.loss_of, [ids], timeout=TIMEOUT))
 
 
 @pytest.mark.parametrize("backend", ["eager", pytest.param("inductor", marks=pytest.mark.soak)])
