@@ -90,13 +90,19 @@ def test_w6_breakpoint_is_hit_without_workers():
     assert seen == [3, 4]
 
 
-def test_l2_worker_has_no_more_open_files_in_later_epochs():
-    def loss_of(tables, ids):
-        return sum(table(ids).sum() for table in tables), len(os.listdir("/proc/self/fd"))
+def test_l2_later_epochs_need_no_more_open_files_than_the_first():
+    def loss_of(tables, epoch):
+        import resource
 
-    with gq.torch.WorkerPool(nn.ModuleList(gq.torch.KeyedEmbedding(2) for _ in range(20)), 1) as pool:
-        counts = [step.outputs[0] for _ in range(4) for step in pool.backward(loss_of, [torch.tensor([7])])]
-    assert max(counts) < counts[0] + 20
+        loss = sum(table(torch.tensor([7])).sum() for table in tables)
+        if epoch == 0:
+            limit = len(os.listdir("/proc/self/fd")) + 20
+            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
+        return loss, os.getpid()
+
+    with gq.torch.WorkerPool(nn.ModuleList(gq.torch.KeyedEmbedding(2) for _ in range(40)), 1) as pool:
+        workers = {step.outputs[0] for epoch in range(4) for step in pool.backward(loss_of, [epoch])}
+    assert len(workers) == 1
 
 
 PROJECT = {
