@@ -57,6 +57,9 @@ if(GRADQUORUM_SANITIZE)
   # Everything is instrumented, nanobind included. The first report ends the program, and names files and lines.
   add_compile_options(-fsanitize=${GRADQUORUM_SANITIZE} -fno-sanitize-recover=all -fno-omit-frame-pointer -g1)
   add_link_options(-fsanitize=${GRADQUORUM_SANITIZE})
+  if(GRADQUORUM_SANITIZE MATCHES "address")
+    add_compile_options(-Og) # Optimizing the instrumented kernels takes far longer than it saves the tests.
+  endif()
 endif()
 
 # --- the core: headers only, no Python --------------------------------------------------------------------------------
@@ -73,14 +76,13 @@ target_compile_options(gradquorum_core INTERFACE $<$<CONFIG:Release>:-O3> -ffp-c
 
 if(GRADQUORUM_BUILD_TESTS)
   enable_testing()
+  include(cpp/tests/shared/row_sums.cmake)
+  target_link_libraries(row_sums PUBLIC gradquorum_core)
   file(GLOB test_sources CONFIGURE_DEPENDS "${CMAKE_CURRENT_SOURCE_DIR}/cpp/tests/*.cpp")
   foreach(source IN LISTS test_sources)
     get_filename_component(test ${source} NAME_WE)
     add_executable(cpp_${test} ${source})
-    target_link_libraries(cpp_${test} PRIVATE gradquorum_core)
-    if(GRADQUORUM_SANITIZE MATCHES "address")
-      target_compile_options(cpp_${test} PRIVATE -Og) # optimizing the instrumented kernels takes far longer than the test
-    endif()
+    target_link_libraries(cpp_${test} PRIVATE row_sums)
     add_test(NAME ${test} COMMAND cpp_${test})
     set_tests_properties(${test} PROPERTIES TIMEOUT 600)
   endforeach()

@@ -1,0 +1,5 @@
+#include "row_sums.hpp"
+
+namespace gradquorum {
+GRADQUORUM_ROW_SUMS(template)
+}
