@@ -23,11 +23,15 @@ void make_shared_state() {
   gq::ThreadPool::spare(1);  // No thread is started.
 }
 
-/// Finds the OpenMP runtime that the process has loaded for all to see, as PyTorch does. Any has GCC's entry point.
+/// Finds PyTorch's OpenMP runtime as the loader does: among the global symbols, then among the libraries that PyTorch
+/// needs, which some of its builds load privately. Any runtime has GCC's entry point.
 bool adopt_openmp() {
   gq::OpenMpTeam::Runtime runtime{};
-  const auto find = [](auto& function, const char* name) {
-    function = reinterpret_cast<std::remove_reference_t<decltype(function)>>(dlsym(RTLD_DEFAULT, name));
+  void* const torch = dlopen("libtorch_cpu.so", RTLD_LAZY | RTLD_NOLOAD);  // It stays open, as we keep its functions.
+  const auto find = [torch](auto& function, const char* name) {
+    void* found = dlsym(RTLD_DEFAULT, name);
+    if (found == nullptr && torch != nullptr) found = dlsym(torch, name);
+    function = reinterpret_cast<std::remove_reference_t<decltype(function)>>(found);
     return function != nullptr;
   };
   static bool adopted = false;  // Guarded by: the GIL
