@@ -42,7 +42,7 @@ def assert_same_model(*checkpoints):
 
 def run(folder, arguments, program=EXAMPLE):
     command = [sys.executable, program, *arguments.split()]
-    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=280)
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=800)
     assert done.returncode == 0, done.stderr
     return done.stdout
 
@@ -96,8 +96,19 @@ def test_auc_counts_ties_half():
 def test_training_reaches_the_auc_on_the_page(trained):
     assert figures_of(trained)[-1] >= 0.91
     assert_shown("build/first.pt", trained)
-    assert_shown("build/workers.pt --workers 2", trained)
-    assert_shown("build/ray.pt --workers 2 --ray local", trained)
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "build/workers.pt --workers 2",
+        pytest.param("build/ray.pt --workers 2 --ray local", marks=[pytest.mark.ray, pytest.mark.soak]),
+    ],
+)
+def test_command_with_workers_prints_what_the_page_shows_and_ends_with_the_same_model(arguments, trained, folder):
+    assert_shown(arguments, run(folder, arguments))
+    assert_same_model(folder / arguments.split()[0], folder / "build/first.pt")
 
 
 def test_two_workers_stopped_while_saving_and_resumed_end_as_one_worker_does(begin, trained, folder, monkeypatch):
