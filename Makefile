@@ -20,14 +20,16 @@ SHELL := /bin/sh
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
-.PHONY: help demo tutorial test test-slow test-frameworks test-ray test-newest test-all soak lint bench sanitize sanitize-cpp \
-        sanitize-python fuzz guard accept-instructions docs dist clean FORCE
+.PHONY: help demo tutorial test test-slow test-frameworks test-ray test-newest test-oldest test-dist test-all lint bench \
+        soak soak-plain soak-frameworks soak-ray soak-sanitize sanitize sanitize-cpp sanitize-python fuzz guard \
+        accept-instructions docs dist build-main build-all build-newest build-fuzzers build-sanitized build-dist clean FORCE
 
 MAIN := .venv
 ALL := .venv-all
 SANITIZED := .venv-sanitize
 NEWEST := .venv-newest
-VENVS := $(MAIN) $(ALL) $(SANITIZED) $(NEWEST)
+OLDEST := .venv-oldest
+VENVS := $(MAIN) $(ALL) $(SANITIZED) $(NEWEST) $(OLDEST)
 
 NATIVE_INPUTS := pyproject.toml CMakeLists.txt src/gradquorum/_version.py \
                  $(shell find cpp/include cpp/bind -type f 2>/dev/null) $(wildcard cpp/include/* cpp/bind)
@@ -55,7 +57,7 @@ $(VENVS:=/.interpreter): FORCE
 	if [ "$$(cat $@ 2>/dev/null)" != "$$id" ]; then \
 	  echo "make: creating $(@D)"; \
 	  rm -rf $(@D) build/$(@D); \
-	  $(PYTHON) -m venv $(@D) || { echo "make: $(PYTHON) -m venv failed (on Debian and Ubuntu: install python3-venv)" >&2; exit 1; }; \
+	  $(PYTHON) -m venv $(VENV_OPTIONS) $(@D) || { echo "make: $(PYTHON) -m venv failed (on Debian and Ubuntu: install python3-venv)" >&2; exit 1; }; \
 	  $(@D)/bin/python -m pip install --quiet --upgrade 'pip>=25.1' && echo "$$id" > $@; \
 	fi
 
@@ -68,7 +70,7 @@ $(MAIN)/.package: %/.package: %/.interpreter $(NATIVE_INPUTS)
 	@$(call INSTALL_PACKAGE)
 
 # The extension is not compiled again: the build of $(MAIN) is packed as an editable wheel (PEP 660).
-$(ALL)/.package: %/.package: %/.interpreter $(MAIN)/.package
+$(ALL)/.package $(OLDEST)/.package: %/.package: %/.interpreter $(MAIN)/.package
 	@echo "make: installing gradquorum into $(@D)"
 	@rm -rf build/$(@D) && mkdir -p build/$(@D)
 	@$(MAIN)/bin/python -c 'from scikit_build_core.build import build_editable; \
@@ -82,6 +84,8 @@ $(SANITIZED)/.package: %/.package: %/.interpreter $(NATIVE_INPUTS)
 	  -Ccmake.define.GRADQUORUM_SANITIZE=address$(comma)undefined)
 comma := ,
 
+CONDA_CREATE = micromamba create --quiet --yes --prefix $(@:/bin/python=) --override-channels --channel conda-forge
+
 # The newest Python that we support: the one that is named, else conda-forge's.
 NEWEST_VERSION := 3.14
 CONDA_PYTHON := $(CURDIR)/build/python-$(NEWEST_VERSION)/bin/python
@@ -91,12 +95,32 @@ $(NEWEST)/.interpreter: $(if $(NEWEST_PYTHON),,$(CONDA_PYTHON))
 $(CONDA_PYTHON):
 	@command -v micromamba >/dev/null || { echo "make: install micromamba, or name a Python $(NEWEST_VERSION) with:" \
 	  "make test-newest NEWEST_PYTHON=/path/to/python3" >&2; exit 1; }
-	micromamba create --quiet --yes --prefix $(@:/bin/python=) --override-channels --channel conda-forge python=$(NEWEST_VERSION)
+	$(CONDA_CREATE) python=$(NEWEST_VERSION)
 
 # Without optimization, which compiles several times faster: these tests are about the interpreter.
 $(NEWEST)/.package: %/.package: %/.interpreter $(NATIVE_INPUTS)
 	@echo "make: installing gradquorum into $(@D)"
 	@$(call INSTALL_PACKAGE,-Ccmake.build-type=None)
+
+# The oldest PyTorch and Ray that the extras of pyproject.toml admit. PyTorch is conda-forge's, since PyPI's is for GPUs.
+# Unlike PyPI's, this build loads its OpenMP privately. Its Python has the version of ours, so the extension fits.
+oldest = $(shell sed -n 's/^$(1) = ."$(1)>=\([0-9.]*\)".*/\1/p' pyproject.toml)
+OLDEST_PYTHON := $(CURDIR)/build/torch-$(call oldest,torch)/bin/python
+$(OLDEST)/.interpreter: private override PYTHON := $(OLDEST_PYTHON)
+$(OLDEST)/.interpreter: private VENV_OPTIONS := --system-site-packages
+$(OLDEST)/.interpreter: $(OLDEST_PYTHON)
+
+$(OLDEST_PYTHON):
+	@command -v micromamba >/dev/null || { echo "make: the oldest PyTorch comes from conda-forge; install micromamba" >&2; exit 1; }
+	$(CONDA_CREATE) python=$$($(PYTHON) -c 'import sysconfig; print(sysconfig.get_python_version())') \
+	  "pytorch==$(call oldest,torch)[build=cpu_generic*]"
+
+# The group `models` is installed without its pin of PyTorch.
+$(OLDEST)/.frameworks: $(OLDEST)/.group-test
+	@echo "make: installing Ray $(call oldest,ray) and the models into $(@D)"
+	@$(@D)/bin/python -c 'import tomllib; models = tomllib.load(open("pyproject.toml", "rb"))["dependency-groups"]["models"]; \
+	print(*(one for one in models if not one.startswith("torch==")), sep="\n")' > $(@D)/models.txt
+	@$(PIP_INSTALL) torch==$(call oldest,torch) ray==$(call oldest,ray) --requirement $(@D)/models.txt && touch $@
 
 define group_rule
 $(1)/.group-$(2): $(1)/.package pyproject.toml
@@ -147,11 +171,13 @@ test: $(MAIN)/.group-test ## the quick tests, under 90 seconds on two cores
 	$(MAIN)/bin/python $(PYTEST) $(PLAIN_TESTS) $(PYTEST_ARGS)
 	@echo "make test: everything passed."
 
-test-slow: $(MAIN)/.group-test ## the slow tests: installs, fuzzing, examples, killed processes (needs clang)
+test-slow: $(MAIN)/.group-test build-fuzzers ## the slow tests: installs, fuzzing, examples, killed processes (needs clang)
 	$(call check_engine,$(MAIN)/bin/python)
 	$(MAIN)/bin/python $(PYTEST) --tier ci --require-all $(SLOW_TESTS) $(PYTEST_ARGS)
 	@echo "make test-slow: everything passed."
 
+# PyTorch's idle threads would spin on the cores that the other processes of the tests need. The soak lets them.
+test-frameworks test-oldest: export OMP_WAIT_POLICY := passive
 test-frameworks: $(ALL_INSTALLED) ## the tests with PyTorch, JAX and TensorFlow (needs wordnet-base)
 	$(call check_engine,$(ALL)/bin/python)
 	$(ALL)/bin/python $(PYTEST) --tier ci --require-all $(FRAMEWORK_TESTS) $(PYTEST_ARGS)
@@ -168,18 +194,39 @@ test-newest: $(NEWEST)/.group-test ## the tests of Ctrl-C and races on Python 3.
 	  -m "not ray and not frameworks and not reference" $(PYTEST_ARGS)
 	@echo "make test-newest: everything passed."
 
-test-all: test test-slow test-frameworks test-ray guard ## those four and guard: every test on each of its targets
+# Tests of what this PyTorch lacks are skipped, and listed.
+# Without the variable, this Ray looks up the route to a public address when it makes an error outside of a cluster.
+OLDEST_TESTS ?= tests/torch
+test-oldest: $(OLDEST)/.frameworks ## the tests of PyTorch on the oldest PyTorch and Ray that we support (needs micromamba)
+	$(call check_engine,$(OLDEST)/bin/python)
+	RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=0 $(OLDEST)/bin/python $(PYTEST) --tier ci -rfEs $(OLDEST_TESTS) $(PYTEST_ARGS)
+	@echo "make test-oldest: everything passed."
+
+test-all: test test-slow test-frameworks test-ray guard ## test, test-slow, test-frameworks, test-ray and guard
 	@echo "make test-all: everything passed."
 
-soak: $(ALL_INSTALLED) $(SANITIZED)/.group-test guard ## every case on every target and engine, with the long loops; before a release
+soak: soak-plain soak-frameworks soak-ray soak-sanitize test-oldest guard ## the next four, test-oldest and guard; before a release
+	@echo "make soak: everything passed."
+
+# $(1): the tests to run in the soak tier.
+define soak_tests
 	$(call check_engine,$(ALL)/bin/python)
-	$(ALL)/bin/python $(PYTEST) --tier soak --require-all $(PLAIN_TESTS) $(PYTEST_ARGS)
-	$(ALL)/bin/python $(PYTEST) --tier soak --require-all $(FRAMEWORK_TESTS) $(PYTEST_ARGS)
-	$(ALL)/bin/python $(PYTEST) --tier soak --require-all $(RAY_TESTS) $(PYTEST_ARGS)
+	$(ALL)/bin/python $(PYTEST) --tier soak --require-all $(1) $(PYTEST_ARGS)
+endef
+
+soak-plain: $(ALL_INSTALLED) build-fuzzers ## every case of test and test-slow, with the long loops
+	$(call soak_tests,$(PLAIN_TESTS))
+
+soak-frameworks: $(ALL_INSTALLED) ## every case of test-frameworks, and the long trainings
+	$(call soak_tests,$(FRAMEWORK_TESTS))
+
+soak-ray: $(ALL_INSTALLED) ## every case of test-ray, and the random kills
+	$(call soak_tests,$(RAY_TESTS))
+
+soak-sanitize: $(MAIN)/.package $(SANITIZED)/.group-test ## more tests under the sanitizers
 	$(call check_engine,$(INSTRUMENTED))
 	$(INSTRUMENTED) $(PYTEST) $(SANITIZER_OPTIONS) $(NATIVE_TESTS) $(PYTEST_ARGS)
 	$(call cpp_tests,thread,$(LONG_CPP_TESTS))
-	@echo "make soak: everything passed."
 
 # mypy reads PyTorch's types, and the tests of $(MAIN) must run without any framework.
 lint: $(ALL)/.group-lint ## ruff, mypy, and the layers of the imports
@@ -194,14 +241,18 @@ docs: $(MAIN)/.group-docs $(MAIN)/.group-test ## the manual and the reference as
 	$(MAIN)/bin/python $(PYTEST) --quiet --tier ci --require-all $(SITE_TESTS) $(PYTEST_ARGS)
 	@echo "make docs: open build/site/index.html; for the search, run $(MAIN)/bin/mkdocs serve"
 
+dist: build-dist test-dist ## the sdist and a manylinux wheel, in dist; tries the wheel without a compiler
+	@echo "make dist: built" dist/*
+
 # `build` makes the wheel from the sdist, so a file that is missing there fails it. auditwheel looks for patchelf on the PATH.
-dist: $(MAIN)/.group-dist $(MAIN)/.group-test ## the sdist and a manylinux wheel, in dist; tries the wheel without a compiler
+build-dist: $(MAIN)/.group-dist
 	rm -rf dist build/dist
 	$(MAIN)/bin/python -m build --quiet --outdir build/dist -Ccmake.define.GRADQUORUM_PYTHON=ON
 	PATH="$(CURDIR)/$(MAIN)/bin:$$PATH" auditwheel repair --wheel-dir dist build/dist/*.whl
 	mv build/dist/*.tar.gz dist
+
+test-dist: $(MAIN)/.group-dist $(MAIN)/.group-test
 	$(MAIN)/bin/python -m pytest --quiet --tier ci --require-all $(DIST_TESTS) $(PYTEST_ARGS)
-	@echo "make dist: built" dist/*
 
 $(ALL)/.torchrec: $(ALL)/.group-frameworks $(ALL)/.group-rivals
 	@$(PIP_INSTALL) --no-deps tqdm torchrec==1.8.0 && touch $@
@@ -216,23 +267,27 @@ sanitize: sanitize-cpp sanitize-python ## C++ and Python tests under AddressSani
 # ThreadSanitizer of older compilers cannot start where addresses are randomised widely; setarch -R switches that off.
 WITHOUT_ASLR := $(shell setarch -R true 2>/dev/null && echo setarch -R)
 
-# $(1): the sanitizers. $(2): the programs of cpp/tests to build and run under them.
-define cpp_tests
-	@echo "make: C++ tests under $(1)"
+# $(1): the sanitizers. $(2): the programs of cpp/tests to build, or to build and run, under them.
+define build_cpp_tests
 	@$(MAIN)/bin/cmake -S . -B build/sanitize-$(1) -G Ninja --log-level=WARNING -DCMAKE_MAKE_PROGRAM=$(CURDIR)/$(MAIN)/bin/ninja \
 	  -DGRADQUORUM_BUILD_TESTS=ON -DGRADQUORUM_PYTHON=OFF -DGRADQUORUM_SANITIZE=$(1) \
 	  -DCMAKE_BUILD_TYPE=RelWithDebInfo -DCMAKE_COMPILE_WARNING_AS_ERROR=ON
 	@$(MAIN)/bin/cmake --build build/sanitize-$(1) --target $(addprefix cpp_,$(2))
+endef
+define cpp_tests
+	@echo "make: C++ tests under $(1)"
+	$(call build_cpp_tests,$(1),$(2))
 	@UBSAN_OPTIONS=print_stacktrace=1 TSAN_OPTIONS=halt_on_error=1 $(WITHOUT_ASLR) $(MAIN)/bin/ctest --test-dir build/sanitize-$(1) \
 	  --tests-regex "^($$(echo $(2) | tr ' ' '|'))$$" --parallel 2 --output-on-failure --no-tests=error
 endef
 CPP_TESTS := $(basename $(notdir $(wildcard cpp/tests/*.cpp)))
 # These are about arithmetic and memory, and take minutes under ThreadSanitizer: `make soak` runs them there.
 LONG_CPP_TESTS := alloc half sketch unit
+SHORT_CPP_TESTS := $(filter-out $(LONG_CPP_TESTS),$(CPP_TESTS))
 
 sanitize-cpp: $(MAIN)/.package
 	$(call cpp_tests,address$(comma)undefined,$(CPP_TESTS))
-	$(call cpp_tests,thread,$(filter-out $(LONG_CPP_TESTS),$(CPP_TESTS)))
+	$(call cpp_tests,thread,$(SHORT_CPP_TESTS))
 
 # The interpreter itself is not instrumented, so the runtime must be loaded before it, and libstdc++ with it (the runtime wraps
 # the throwing of exceptions). Leaks are not reported: the interpreter's own would drown ours. PYTHONMALLOC gives each object its own bounds.
@@ -276,3 +331,16 @@ accept-instructions: $(MAIN)/.package ## accept the instruction counts of this c
 clean: ## remove environments, builds and caches
 	rm -rf $(VENVS) build dist .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
 	find src tests benchmarks -type d -name __pycache__ -prune -exec rm -rf {} + 2>/dev/null || true
+
+# --- builds without their tests, which .ci/run makes ahead of time ----------------------------------------------------
+
+build-main: $(MAIN)/.group-test $(MAIN)/.group-docs $(MAIN)/.group-dist
+build-all: $(ALL_INSTALLED)
+build-newest: $(NEWEST)/.group-test
+
+build-fuzzers: $(MAIN)/.package
+	@$(MAIN)/bin/python -m tests.fuzz.libfuzzer --build-only
+
+build-sanitized: $(MAIN)/.package $(SANITIZED)/.group-test
+	$(call build_cpp_tests,address$(comma)undefined,$(CPP_TESTS))
+	$(call build_cpp_tests,thread,$(SHORT_CPP_TESTS))

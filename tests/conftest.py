@@ -74,6 +74,8 @@ def pytest_configure(config):
     os.environ["RAY_ADDRESS"] = "auto"
     # Ray lowers the priority of its actors, so that the tests of another process would starve them.
     os.environ["RAY_worker_niceness"] = "0"  # noqa: SIM112
+    # The threads of OpenBLAS would spin in each new process that imports NumPy.
+    os.environ["OPENBLAS_THREAD_TIMEOUT"] = "4"
     # A shell starts background jobs with SIGINT ignored; then neither we nor what we start would see Ctrl-C.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -141,8 +143,13 @@ def ray_cluster():
         with warnings.catch_warnings():
             # JAX's, where it is loaded. What Ray forks becomes another program at once.
             warnings.filterwarnings("ignore", r"os\.fork\(\) was called", RuntimeWarning)
+            warnings.simplefilter("ignore", ResourceWarning)  # Ray 2.41 leaves files open.
             ray = stack.enter_context(local_cluster(num_cpus=3, object_store_memory=256 << 20))
+        # Nobody reads what it forwards, and it polls the log of every actor ten times a second.
+        ray._private.worker._global_node.kill_log_monitor()
         yield ray
+        with warnings.catch_warnings(action="ignore", category=ResourceWarning):  # Ray 2.41 does not reap all it kills.
+            stack.close()
 
 
 @pytest.fixture(scope="session")

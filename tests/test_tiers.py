@@ -1,4 +1,4 @@
-"""The tiers leave out repetitions only: CI keeps every test on each of its targets."""
+"""CI keeps every test on each of its targets, unless the test is marked `soak_only`."""
 
 import pytest
 
@@ -23,13 +23,20 @@ def test_sum(target, engine, n): ...
 @pytest.mark.parametrize("n", [1, pytest.param(2, marks=pytest.mark.slow), pytest.param(3, marks=pytest.mark.soak)])
 def test_loop(n, repeats):
     print("count", repeats(1000))
+
+@pytest.mark.one_case
+@pytest.mark.parametrize("n", range(5))
+def test_costly(n): ...
+
+@pytest.mark.soak_only
+def test_long(): ...
 """
 
 
 @pytest.fixture
 def suite(pytester, monkeypatch):
     monkeypatch.setattr(tiers, "DEFAULT_ENGINE", "native")
-    markers = ["arithmetic", "quick", "ray", "reference", "slow", "soak", "timeout"]
+    markers = ["arithmetic", "one_case", "quick", "ray", "reference", "slow", "soak", "soak_only", "timeout"]
     pytester.makeini("[pytest]\nmarkers =\n" + "".join(f"    {name}\n" for name in markers))
     pytester.makepyfile(test_matrix=MATRIX)
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
@@ -62,6 +69,12 @@ def test_tier_has_its_share_of_the_matrix(suite, tier, expected):
     assert {place: count(cases, f"test_policy[{place}") for place in expected} == expected
     assert count(cases, "test_sum[local-reference") == 5
     assert count(cases, "test_loop") == tiers.TIERS.index(tier) + 1
+
+
+@pytest.mark.parametrize(("tier", "expected"), [("ci", (1, 0)), ("soak", (5, 1))])
+def test_soak_has_the_rest_of_the_costly_cases_and_the_long_runs(suite, tier, expected):
+    cases = collect(suite, "--tier", tier)
+    assert (count(cases, "test_costly"), count(cases, "test_long")) == expected
 
 
 def test_later_stages_run_exactly_what_the_quick_tier_left(suite):

@@ -2,13 +2,15 @@
 
     quick   `make test`
     ci      `make test-all`: cases marked `slow`, `frameworks` or `ray`
-    soak    `make soak`: cases marked `soak`, and the rest of the matrix of targets and engines
+    soak    `make soak`: cases marked `soak` or `soak_only`, and the rest of the matrix of targets and engines
 
 `--tier NAME` runs that tier and those before it. A test that takes `target` runs before the soak tier like this:
 
     local, default engine     every case
     local, reference engine   every case if the test is marked `arithmetic`, else one case, in the ci tier
     a server, Ray             one case, on the default engine
+
+A test marked `one_case` runs one case for each target before the soak tier.
 """
 
 import collections
@@ -71,19 +73,19 @@ def _one_of_each(cases):
 def assign_tiers(cases):
     """Return the tier of each case."""
     tiers = dict.fromkeys(cases, SOAK)
-    whole, remote, reference = [], [], []
+    whole, costly, reference = [], [], []
     for case in cases:
         target = target_of(case)
-        if _is_marked(case, SOAK):
+        if _is_marked(case, SOAK, "soak_only"):
             continue
-        if target not in (None, "local"):
+        if target not in (None, "local") or _is_marked(case, "one_case"):
             if not _is_on_reference(case):
-                remote.append(case)
+                costly.append(case)
         elif target and _is_on_reference(case) and not _is_marked(case, "arithmetic"):
             reference.append(case)
         else:
             whole.append(case)
-    for case in whole + _one_of_each(remote):
+    for case in whole + _one_of_each(costly):
         tiers[case] = CI if _is_marked(case, "slow", "frameworks", "ray") else QUICK
     for case in _one_of_each(reference):
         tiers[case] = CI
@@ -91,9 +93,9 @@ def assign_tiers(cases):
 
 
 def missing_from_ci(tiers):
-    """Return the functions that only the soak tier would run on one of their targets."""
+    """Return the functions that only the soak tier would run on one of their targets, and that do not say so."""
     in_ci = {_function_on_target(case) for case, tier in tiers.items() if tier != SOAK}
-    return sorted({_function_on_target(case) for case in tiers} - in_ci)
+    return sorted({_function_on_target(case) for case in tiers if not _is_marked(case, "soak_only")} - in_ci)
 
 
 def pytest_addoption(parser):

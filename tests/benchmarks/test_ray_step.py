@@ -60,6 +60,7 @@ def test_model_takes_more_shards_only_for_more_bytes():
 
 
 @pytest.mark.frameworks
+@pytest.mark.soak_only
 def test_bare_actor_pool_and_parameters_make_the_same_training():
     pytest.importorskip("ray")
     systems = bench_ray_step.compare("--rows=3000", "--batch=256", "--steps=1", "--blocks=1")

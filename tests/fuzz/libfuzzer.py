@@ -72,6 +72,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=int, default=30, help="for each target")
     parser.add_argument("--seed", type=int, default=random.randrange(1, 2**31))
+    parser.add_argument("--build-only", action="store_true")
     options = parser.parse_args()
     clang = find_clang()
     if clang is None:
@@ -79,6 +80,8 @@ def main():
     print(f"building {len(TARGETS)} targets with {clang}", flush=True)
     try:
         build(clang)
+        if options.build_only:
+            return
         for target in TARGETS:
             print(f"{target}: {run(target, options.seconds, options.seed)} inputs, nothing found", flush=True)
     except RuntimeError as error:

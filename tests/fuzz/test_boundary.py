@@ -22,10 +22,8 @@ def test_boundary_when_fuzzed_expect_right_results_or_proper_errors(tmp_path):
     assert report["results"] > QUICK_CALLS // 4  # else nearly everything was refused, and little was tried
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "seed", [SLOW_SEEDS[0], *(pytest.param(seed, marks=pytest.mark.soak) for seed in SLOW_SEEDS[1:])]
-)
+@pytest.mark.soak_only
+@pytest.mark.parametrize("seed", SLOW_SEEDS)
 def test_boundary_when_fuzzed_at_length_expect_no_fault(seed, tmp_path):
     assert SLOW_CALLS * len(SLOW_SEEDS) >= 100_000
     report = run_boundary(seed, SLOW_CALLS, tmp_path, seconds=500)

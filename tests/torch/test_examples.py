@@ -140,6 +140,7 @@ def test_torch_dlrm():
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the process target is for Linux")
+@pytest.mark.soak_only
 def test_torch_dlrm_with_the_checkpoint_that_the_page_advises_resumes_after_a_kill(tmp_path):
     pytest.importorskip("torch")
     page = (ROOT / "docs" / "pytorch-and-jax.md").read_text(encoding="utf-8")

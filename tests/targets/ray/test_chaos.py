@@ -11,17 +11,15 @@ import pytest
 ROOT = Path(__file__).parents[3]
 
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(500)]
+pytestmark = [pytest.mark.ray, pytest.mark.soak_only, pytest.mark.timeout(500)]
 
 
-@pytest.mark.parametrize("num_kills", [5, pytest.param(15, marks=pytest.mark.soak)])  # five cover each kind
-def test_every_accepted_gradient_is_in_one_take_or_named_once_and_then_in_one_take(num_kills):
-    run("chaos", num_kills)
+def test_every_accepted_gradient_is_in_one_take_or_named_once_and_then_in_one_take():
+    run("chaos", num_kills=15)
 
 
-@pytest.mark.parametrize("num_kills", [5, pytest.param(25, marks=pytest.mark.soak)])
-def test_training_ends_with_the_bits_of_an_undisturbed_one(num_kills):
-    run("chaos_training", num_kills)
+def test_training_ends_with_the_bits_of_an_undisturbed_one():
+    run("chaos_training", num_kills=25)
 
 
 def run(program, num_kills):

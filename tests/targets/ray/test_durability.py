@@ -45,6 +45,7 @@ def offer(acc, worker, sequence, **options):
     return acc.apply_grad([worker, 50], [[1.0], [10.0**sequence]], worker=worker, sequence=sequence, **options)
 
 
+@pytest.mark.one_case
 def test_accepted_gradients_and_marks_survive(acc, strike):
     assert offer(acc, 1, 0)
     acc.take_grad(1)
@@ -75,6 +76,7 @@ def test_name_that_was_opened_with_another_spec_first_can_be_opened_all_the_same
     again.close(for_all=True)
 
 
+@pytest.mark.one_case
 def test_waiting_takes_go_on(acc, strike):
     take, future = Call(acc.take_grad, 2), None
     wait_for_waiters(acc, 1)
@@ -87,6 +89,7 @@ def test_waiting_takes_go_on(acc, strike):
     assert sum(results) == 3
 
 
+@pytest.mark.one_case
 def test_detached_round_that_did_not_arrive_comes_again(acc, strike):
     assert offer(acc, 1, 0)
     struck = []

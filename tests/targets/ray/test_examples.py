@@ -55,6 +55,7 @@ def test_tasks_train_on_from_the_checkpoint_when_a_shard_dies(ray_cluster, capsy
     assert_trained(lines)
 
 
+@pytest.mark.soak_only
 def test_program_with_a_checkpoint_resumes_after_a_kill(ray_cluster, tmp_path):
     program, cluster = EXAMPLES / "ray_tasks.py", ray_cluster.get_runtime_context().gcs_address
     with confined():

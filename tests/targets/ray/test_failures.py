@@ -41,6 +41,7 @@ def hear(call, *arguments, **options):
     return caught.value
 
 
+@pytest.mark.one_case
 def test_waiting_take_ends_and_each_worker_hears_what_to_send_again(make, strike):
     acc = make()
     take = Call(acc.take_grad, 3)
@@ -57,6 +58,7 @@ def test_waiting_take_ends_and_each_worker_hears_what_to_send_again(make, strike
     assert_rows(acc.take_grad(3, timeout=30), [1, 2, 50], [1, 2, 12])
 
 
+@pytest.mark.one_case
 def test_marks_go_back_to_the_last_delivered_take(make, strike):
     acc = make()
     acc.set_global_step(5)
@@ -73,6 +75,7 @@ def test_marks_go_back_to_the_last_delivered_take(make, strike):
     assert_rows(acc.take_grad(1, timeout=30), [1, 50], [1, 10])
 
 
+@pytest.mark.one_case
 def test_detached_round_that_did_not_arrive_is_void_and_its_step_comes_back(make, strike):
     acc = make()
     assert offer(acc, 1, 0)
@@ -88,6 +91,7 @@ def test_detached_round_that_did_not_arrive_is_void_and_its_step_comes_back(make
     assert_rows(acc.take_grad(1, timeout=30), [1, 50], [1, 1])
 
 
+@pytest.mark.one_case
 def test_worker_that_waits_for_the_next_step_hears_it_too(make, strike, run_thread):
     acc = make()
 
@@ -102,6 +106,7 @@ def test_worker_that_waits_for_the_next_step_hears_it_too(make, strike, run_thre
     assert call.error().resend == ((1, 0),)
 
 
+@pytest.mark.one_case
 def test_gradients_without_a_sequence_are_counted_in_the_error(make, strike):
     acc = make()
     acc.apply_grad([1], [[1.0]])
@@ -111,6 +116,7 @@ def test_gradients_without_a_sequence_are_counted_in_the_error(make, strike):
     assert hear(acc.apply_grad, [1], [[1.0]], local_step=None).num_lost == 1
 
 
+@pytest.mark.one_case
 def test_void_round_loses_nothing_of_those_who_had_nothing_in_it(make, strike):
     acc = make()
     assert offer(acc, 1, 0)
@@ -216,6 +222,7 @@ def test_taker_that_dies_with_its_result_does_not_leave_it_to_the_next(ray_clust
     assert_rows(acc.take_grad(1, timeout=30), [1, 50], [1, 10])
 
 
+@pytest.mark.one_case
 def test_who_takes_the_place_of_a_dead_worker_hears_what_that_had_offered(ray_cluster, make, strike):
     acc = make()
 
