@@ -143,10 +143,10 @@ def ray_cluster():
         with warnings.catch_warnings():
             # JAX's, where it is loaded. What Ray forks becomes another program at once.
             warnings.filterwarnings("ignore", r"os\.fork\(\) was called", RuntimeWarning)
-            warnings.simplefilter("ignore", ResourceWarning)  # Ray 2.41 leaves files open.
+            warnings.simplefilter("ignore", ResourceWarning)  # Ray may leave files open, and children unreaped.
             ray = stack.enter_context(local_cluster(num_cpus=3, object_store_memory=256 << 20))
-        # Nobody reads what it forwards, and it polls the log of every actor ten times a second.
-        ray._private.worker._global_node.kill_log_monitor()
+            # Nobody reads what it forwards, and it polls the log of every actor ten times a second.
+            ray._private.worker._global_node.kill_log_monitor()
         yield ray
         with warnings.catch_warnings(action="ignore", category=ResourceWarning):  # Ray 2.41 does not reap all it kills.
             stack.close()
