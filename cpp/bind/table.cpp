@@ -4,6 +4,7 @@
 #include <optional>
 
 #include "common.hpp"
+#include "gradquorum/adam.hpp"
 #include "gradquorum/bags.hpp"
 #include "gradquorum/keyed.hpp"
 #include "gradquorum/table.hpp"
@@ -126,6 +127,118 @@ nb::object sum_bags(nb::handle rows, nb::handle indices, nb::handle bag_bounds, 
   return array_on(std::move(out), table.type, false, shape);
 }
 
+/// An AdamTable of `dense_adam.py`, held for the call.
+class AdamTableIn {
+ public:
+  explicit AdamTableIn(const nb::tuple& arrays) {
+    if (arrays.size() != 3) throw nb::value_error("table: expected a weight and two moments");
+    const TableIn in(arrays[0]);
+    for (std::size_t i = 0; i < 3; ++i) held_[i].emplace("table", arrays[i], in.type, in.array.dim(0), in.array.dim(1));
+    table = {in.type, in.array.dim(0), in.array.dim(1), held_[0]->data(), {held_[1]->data(), held_[2]->data()}};
+  }
+
+  /// Holds a gradient, after checking that it has so many of the table's rows.
+  ArrayIn gradient(nb::handle array, std::size_t num_rows) const {
+    ArrayIn values = array_arg("values", array, table.type);
+    if (!has_shape(values, num_rows, table.width)) throw nb::value_error("values: expected one row for each id");
+    return values;
+  }
+
+  /// Calls work(T{}) with the type of the elements, without the GIL if so many rows are worth that.
+  template <class Work>
+  auto run(std::size_t num_rows, Work&& work) const {
+    const UnlockedFor unlocked(num_rows * table.width * gq::item_bytes(table.type));
+    return table.type == gq::DType::f32 ? work(float{}) : work(double{});
+  }
+
+  gq::Table table;  ///< The arrays, for the core.
+
+ private:
+  std::optional<ArrayInOut> held_[3];  ///< Their memory.
+};
+
+/// A Backlog of `dense_adam.py`, held for the call.
+class BacklogIn {
+ public:
+  BacklogIn(const gq::Table& table, nb::handle last, nb::handle plans)
+      : BacklogIn(table, last, plans, array_arg("last", last, gq::DType::i32), array_arg("plans", plans, gq::DType::f64)) {}
+
+  /// `numbers` and `matrix` say the types and shapes of the two arrays.
+  BacklogIn(const gq::Table& table, nb::handle last, nb::handle plans, const ArrayIn& numbers, const ArrayIn& matrix)
+      : last_(last), plans_(plans), num_rows_(table.num_rows) {
+    const std::size_t plan_bytes = table.type == gq::DType::f32 ? sizeof(gq::Plan<float>) : sizeof(gq::Plan<double>);
+    const std::size_t capacity = plans_.size() / plan_bytes;
+    if (numbers.data() != last_.data() || last_.size() / sizeof(std::int32_t) != num_rows_ + 1 ||
+        matrix.data() != plans_.data() || !has_shape(matrix, capacity, plan_bytes / sizeof(double)))
+      throw nb::value_error("backlog: expected that of this table");
+    auto* const made = reinterpret_cast<std::int32_t*>(last_.data());
+    backlog = {made, plans_.data(), capacity, static_cast<std::size_t>(made[num_rows_])};
+    if (backlog.num_steps > capacity) throw nb::value_error("backlog: expected no more steps than plans");
+  }
+
+  /// Stores the number of steps. That happens in the call that changes the rows, so Ctrl-C cannot come between the two.
+  void commit() { backlog.last[num_rows_] = static_cast<std::int32_t>(backlog.num_steps); }
+
+  gq::Backlog backlog;  ///< The arrays, for the core.
+
+ private:
+  const WritableBytes last_, plans_;  ///< Their memory.
+  const std::size_t num_rows_;        ///< Of the table.
+};
+
+gq::AdamStep adam_step_of(const nb::tuple& step) {
+  double numbers[6];
+  for (std::size_t i = 0; i < 6; ++i)
+    if (step.size() != 6 || !nb::try_cast(nb::handle(step[i]), numbers[i])) throw nb::type_error("step: expected six numbers");
+  return {numbers[0], numbers[1], numbers[2], numbers[3], numbers[4], numbers[5]};
+}
+
+void step_adam(nb::tuple numbers, nb::tuple arrays, nb::handle indices, nb::handle gradient, std::size_t num_threads) {
+  const gq::AdamStep step = adam_step_of(numbers);
+  const AdamTableIn in(arrays);
+  const bool dense = indices.is_none();
+  const ArrayIn ids = dense ? ArrayIn() : ids_arg(indices);
+  const ArrayIn values = in.gradient(gradient, dense ? in.table.num_rows : ids.dim(0));
+  in.run(in.table.num_rows, [&](auto zero) {
+    const auto* const rows = static_cast<const decltype(zero)*>(values.data());
+    if (dense) gq::step_adam(step, in.table, rows, num_threads);
+    else gq::step_adam(step, in.table, ints(ids), rows, ids.dim(0), num_threads);
+  });
+}
+
+bool defer_adam(nb::tuple numbers, nb::tuple arrays, nb::handle last, nb::handle plans, nb::handle indices,
+                nb::handle gradient, std::size_t num_threads) {
+  const gq::AdamStep step = adam_step_of(numbers);
+  const AdamTableIn in(arrays);
+  BacklogIn missed(in.table, last, plans);
+  const ArrayIn ids = ids_arg(indices), values = in.gradient(gradient, ids.dim(0));
+  const bool done = in.run(ids.dim(0), [&](auto zero) {
+    const auto* const rows = static_cast<const decltype(zero)*>(values.data());
+    return gq::defer_adam(step, in.table, missed.backlog, ints(ids), rows, ids.dim(0), num_threads);
+  });
+  missed.commit();
+  return done;
+}
+
+void catch_up(nb::tuple arrays, nb::handle last, nb::handle plans, std::size_t num_threads) {
+  const AdamTableIn in(arrays);
+  BacklogIn missed(in.table, last, plans);
+  in.run(in.table.num_rows, [&](auto zero) { gq::catch_up<decltype(zero)>(in.table, missed.backlog, num_threads); });
+  missed.commit();
+}
+
+nb::object current_rows(nb::tuple arrays, nb::handle last, nb::handle plans, nb::handle indices, std::size_t num_threads) {
+  const AdamTableIn in(arrays);
+  const BacklogIn missed(in.table, last, plans);
+  const ArrayIn ids = ids_arg(indices);
+  gq::Buffer out = in.run(ids.dim(0), [&](auto zero) {
+    return gq::current_rows<decltype(zero)>(in.table, missed.backlog, ints(ids), ids.dim(0), num_threads);
+  });
+  Dims shape(ids.dim(0));
+  shape.push_back(in.table.width);
+  return array_on(std::move(out), in.table.type, false, shape);
+}
+
 nb::tuple find_keys(nb::handle cells, std::uint64_t salt, nb::handle entries, nb::handle indices, std::int64_t oldest) {
   const ArrayIn words = ids_arg(cells), table = array_arg("entries", entries, gq::DType::i64), ids = ids_arg(indices);
   if (table.ndim() != 2 || table.dim(1) != 3) throw nb::value_error("entries: expected three columns");
@@ -175,6 +288,14 @@ void bind_table(nb::module_& m) {
         "Return the distinct ids, the place of each id among them, the order that sorts the ids, and the bounds of its runs.");
   m.def("sum_bags", &sum_bags, nb::arg("table"), nb::arg("indices"), nb::arg("bounds"), nb::arg("weights").none(),
         nb::arg("num_threads"), "Return for each bag the sum of the rows of its ids.");
+  m.def("step_adam", &step_adam, nb::arg("step"), nb::arg("table"), nb::arg("indices").none(), nb::arg("values"),
+        nb::arg("num_threads"), "Step all rows by dense Adam, in place.");
+  m.def("defer_adam", &defer_adam, nb::arg("step"), nb::arg("table"), nb::arg("last"), nb::arg("plans"), nb::arg("indices"),
+        nb::arg("values"), nb::arg("num_threads"), "Step the rows of the ids and let the others wait, or return False.");
+  m.def("catch_up", &catch_up, nb::arg("table"), nb::arg("last"), nb::arg("plans"), nb::arg("num_threads"),
+        "Bring all rows up to date.");
+  m.def("current_rows", &current_rows, nb::arg("table"), nb::arg("last"), nb::arg("plans"), nb::arg("indices"),
+        nb::arg("num_threads"), "Return the rows of the ids as they would be after catch_up.");
   m.def("find_keys", &find_keys, nb::arg("cells"), nb::arg("salt"), nb::arg("entries"), nb::arg("indices"), nb::arg("oldest"),
         "Return the entry and the place of each id in the index of a keyed table.");
   m.def("add_keys", &add_keys, nb::arg("cells"), nb::arg("salt"), nb::arg("indices"), nb::arg("numbers"),

@@ -10,6 +10,7 @@
 #include <vector>
 
 #include "check.hpp"
+#include "gradquorum/adam.hpp"
 #include "gradquorum/bags.hpp"
 #include "gradquorum/dense.hpp"
 #include "gradquorum/keyed.hpp"
@@ -238,6 +239,25 @@ void run_keyed(const std::string& set) {
       [&] { gq::draw_uniform(1, -1.0, 2.0, ids.data(), slots.data(), count, rows.data(), count, width); });
 }
 
+/// Dense Adam on a table of which each step touches a sixteenth.
+void run_dense_adam(const std::string& set) {
+  constexpr std::size_t num_rows = 16384, width = 32, count = num_rows / 16, num_steps = 16;
+  std::vector<float> rows(num_rows * width, 1.0f), mean(rows), square(rows), values(count * width, 1.0f);
+  std::vector<std::int32_t> last(num_rows);
+  std::vector<gq::Plan<float>> plans(num_steps);
+  std::vector<std::int64_t> ids(num_rows);
+  for (std::size_t i = 0; i < num_rows; ++i) ids[i] = static_cast<std::int64_t>(i % count * 16 + i / count);
+  const gq::Table table{gq::DType::f32, num_rows, width, rows.data(), {mean.data(), square.data()}};
+  const gq::AdamStep step{0.001, 1e-8, 0.9, 0.999};
+  gq::Backlog backlog{last.data(), plans.data(), num_steps, 0};
+  run("dense Adam in one pass, float32" + set, [&] { gq::step_adam(step, table, ids.data(), values.data(), count, 1); });
+  run("dense Adam with waiting rows, float32" + set, [&] {
+    gq::catch_up<float>(table, backlog, 1);
+    for (std::size_t i = 0; i < num_steps; ++i) CHECK(gq::defer_adam(step, table, backlog, &ids[i * count], values.data(), count, 1));
+  });
+  run("lookup of waiting rows, float32" + set, [&] { CHECK(gq::current_rows<float>(table, backlog, ids.data(), num_rows, 1).size() != 0); });
+}
+
 }  // namespace
 
 int main() {
@@ -261,6 +281,7 @@ int main() {
     run_all(gq::DType::f32, "float32" + set);
     run_all(gq::DType::f16, "float16" + set);
     run_keyed(set);
+    run_dense_adam(set);
   }
   return 0;
 }

@@ -155,6 +155,18 @@ def group_ids(indices: object) -> tuple:
 def sum_bags(table: object, indices: object, bounds: object, weights: object | None, num_threads: int) -> object:
     """Return for each bag the sum of the rows of its ids."""
 
+def step_adam(step: tuple, table: tuple, indices: object | None, values: object, num_threads: int) -> None:
+    """Step all rows by dense Adam, in place."""
+
+def defer_adam(step: tuple, table: tuple, last: object, plans: object, indices: object, values: object, num_threads: int) -> bool:
+    """Step the rows of the ids and let the others wait, or return False."""
+
+def catch_up(table: tuple, last: object, plans: object, num_threads: int) -> None:
+    """Bring all rows up to date."""
+
+def current_rows(table: tuple, last: object, plans: object, indices: object, num_threads: int) -> object:
+    """Return the rows of the ids as they would be after catch_up."""
+
 def find_keys(cells: object, salt: int, entries: object, indices: object, oldest: int) -> tuple:
     """
     Return the entry and the place of each id in the index of a keyed table.

@@ -67,7 +67,7 @@ def run_case(fuzz, seed, number):
 
     cases = [
         raw.sparse, public.sparse, raw.dense, public.dense, raw.sparse, public.group, strange.arguments, public.sparse,
-        public.construction, at_once.mutated, at_once.together, at_once.dropped, raw.keyed, raw.bags,
+        public.construction, at_once.mutated, at_once.together, at_once.dropped, raw.keyed, raw.bags, raw.dense_adam,
     ]  # fmt: skip
     case = strange.every if number < 0 else cases[number % len(cases)]
     try:

@@ -6,6 +6,7 @@ import math
 import numpy as np
 
 from gradquorum import _native
+from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog
 from gradquorum.core.engine.records import ReducerSpec
 from gradquorum.core.engine.reference import ReferenceEngine
 from tests.fuzz.boundary import check
@@ -280,3 +281,26 @@ def bags(fuzz, rng):
     got, error = fuzz.inside(_native.group_ids, ids)
     check(error is None and all(map(np.array_equal, got, REFERENCE.group_ids(ids))), "group_ids", got, error)
     fuzz.inside(_native.group_ids, *spoil(rng, [ids]))
+
+
+def dense_adam(fuzz, rng):
+    """Steps with waiting rows on any numbers, then calls with spoilt arguments and a damaged backlog."""
+    dtype, shape = np.dtype(pick(rng, [np.float32, np.float64])), (int(rng.integers(1, 30)), int(rng.integers(20)))
+    got = AdamTable(*(numbers(rng, dtype, shape).copy() for _ in range(3)))
+    want = AdamTable(*np.array(got))
+    ours, theirs = Backlog.empty(got.weight, 3), Backlog.empty(got.weight, 3)
+    for _ in range(4):
+        step = AdamStep(rng.random(), pick(rng, [1e-8, 1.1e-8, 0.0]), rng.random(), pick(rng, [0.999, 0.5]), 0.99)
+        ids = np.flatnonzero(rng.random(shape[0]) < 0.3)
+        values = numbers(rng, dtype, (len(ids), shape[1]))
+        done, error = fuzz.inside(_native.defer_adam, step, got, *ours, ids, values, 2)
+        check(error is None and done == REFERENCE.defer_adam(step, want, theirs, ids, values, 1), "defer_adam", error)
+    fuzz.inside(_native.catch_up, got, *ours, 2)
+    REFERENCE.catch_up(want, theirs, 1)
+    check(all(map(same_bits, got, want)), "catch_up: got, want", got, want)
+
+    ours.last[:] = rng.integers(-2, 6, len(ours.last))
+    fuzz.inside(_native.current_rows, *spoil(rng, [got, *ours, ids, 2]))
+    fuzz.inside(_native.defer_adam, step, got, *ours, *spoil(rng, [ids, values, 2]))
+    fuzz.inside(_native.step_adam, *spoil(rng, [step, got, ids, values, 2]))
+    fuzz.inside(_native.catch_up, got, *ours, 2)

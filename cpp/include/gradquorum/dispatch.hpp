@@ -6,6 +6,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <cstring>
+#include <limits>
 #include <type_traits>
 #include <utility>
 
@@ -28,7 +29,8 @@
 #include "gradquorum/kernels_rows.hpp"
 #include "gradquorum/kernels_thin.hpp"
 #include "gradquorum/kernels_update.hpp"
-#include "gradquorum/kernels_bags.hpp"  // Uses those above.
+#include "gradquorum/kernels_adam.hpp"  // These two use those above.
+#include "gradquorum/kernels_bags.hpp"
 #undef GRADQUORUM_ISA
 #undef GRADQUORUM_TARGET
 #undef GRADQUORUM_VECTOR
@@ -42,7 +44,8 @@
 #include "gradquorum/kernels_rows.hpp"
 #include "gradquorum/kernels_thin.hpp"
 #include "gradquorum/kernels_update.hpp"
-#include "gradquorum/kernels_bags.hpp"  // Uses those above.
+#include "gradquorum/kernels_adam.hpp"  // These two use those above.
+#include "gradquorum/kernels_bags.hpp"
 #undef GRADQUORUM_ISA
 #undef GRADQUORUM_TARGET
 #undef GRADQUORUM_VECTOR

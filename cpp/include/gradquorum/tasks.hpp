@@ -91,6 +91,46 @@ struct UpdateTask {
   std::size_t end = 0;                ///< Behind its last.
 };
 
+/// One step of dense Adam; `dense_adam.py` has the formula.
+struct AdamStep {
+  double lr = 0.0;       ///< Learning rate, with both bias corrections.
+  double eps = 0.0;      ///< Added to the root that divides, with the second bias correction.
+  double beta1 = 0.0;    ///< Decay of the mean.
+  double beta2 = 0.0;    ///< Decay of the mean square.
+  double keep = 1.0;     ///< Share of a row that decoupled weight decay leaves.
+  double penalty = 0.0;  ///< Share of a row that is added to its gradient.
+};
+
+/// What a run of steps without a gradient does to a row of type T.
+template <class T>
+struct Plan {
+  static constexpr int num_terms = sizeof(T) == 4 ? 8 : 16;               ///< Length of the series.
+  static constexpr double tolerance = sizeof(T) == 4 ? 0x1p-24 : 1e-14;  ///< Bound on error / size.
+
+  double keep;              ///< Factor of the weight.
+  double decay1;            ///< Factor of the mean.
+  double decay2;            ///< Factor of the mean square.
+  double center;            ///< The eps around which the series is expanded.
+  double size;              ///< Lower bound on the row's move, in units of m / (sqrt(v) + center).
+  double error;             ///< Upper bound on what the series leaves out, in the same units.
+  double terms[num_terms];  ///< The move in those units, as a polynomial in center / (sqrt(v) + center).
+};
+
+/// The steps that the rows of a table have missed since all were last up to date.
+struct Backlog {
+  std::int32_t* last = nullptr;  ///< For each row, how many of the steps it has made.
+  void* plans = nullptr;         ///< Plan [capacity]: plan i is for the rows that have made i steps.
+  std::size_t capacity = 0;      ///< Most steps that it can hold.
+  std::size_t num_steps = 0;     ///< Steps that it holds, at most `capacity`.
+
+  /// The plan of a row, or null if the row is up to date. No number in `last` leads outside the plans.
+  template <class T>
+  const Plan<T>* plan_of(std::size_t row) const {
+    const auto made = static_cast<std::size_t>(last[row]);
+    return made < num_steps ? static_cast<const Plan<T>*>(plans) + made : nullptr;
+  }
+};
+
 /// Rows to be summed into bags.
 struct BagsTask {
   DType type = DType::f32;               ///< f32 or f64, of rows and weights.

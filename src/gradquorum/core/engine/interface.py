@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, Floats
 from gradquorum.core.engine.records import ReducerSpec
 from gradquorum.core.engine.row_updates import RowUpdate
 
@@ -308,6 +309,43 @@ class AbstractEngine(ABC):
             IndexError: an id is outside the table.
             ValueError: the bounds do not ascend from 0 to `n`.
         """
+
+    @abstractmethod
+    def step_adam(
+        self, step: AdamStep, table: AdamTable, ids: NDArray[np.int64] | None, values: Floats, num_threads: int
+    ) -> None:
+        """Step all rows of a table and their moments, in place. The bits do not depend on the number of threads.
+
+        `values` is the gradient of the rows `ids`, or of all rows if that is None. Other rows have a gradient of zero.
+
+        Raises:
+            IndexError: an id is outside the table. Nothing has changed.
+            ValueError: the ids do not ascend without repeats. Nothing has changed.
+        """
+
+    @abstractmethod
+    def defer_adam(
+        self,
+        step: AdamStep,
+        table: AdamTable,
+        backlog: Backlog,
+        ids: NDArray[np.int64],
+        values: Floats,
+        num_threads: int,
+    ) -> bool:
+        """Do what `step_adam` does to the rows `ids`, and add the step to the backlog of the others.
+
+        Returns:
+            False if the backlog is full, or would be too inexact with this step. Then nothing has changed.
+        """
+
+    @abstractmethod
+    def catch_up(self, table: AdamTable, backlog: Backlog, num_threads: int) -> None:
+        """Bring all rows and their moments up to date, which empties the backlog."""
+
+    @abstractmethod
+    def current_rows(self, table: AdamTable, backlog: Backlog, ids: NDArray[np.int64], num_threads: int) -> Floats:
+        """Return the rows of any ids with the bits that `catch_up` would give them, and write nothing."""
 
     @abstractmethod
     def find_keys(

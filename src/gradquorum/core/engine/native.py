@@ -17,8 +17,11 @@ from gradquorum._native import (
     TensorMemory,
     add_keys,
     adopt_openmp,
+    catch_up,
     coo_memory,
     coo_tensors,
+    current_rows,
+    defer_adam,
     draw_uniform,
     end_calls,
     end_openmp_team,
@@ -27,11 +30,13 @@ from gradquorum._native import (
     gather_rows,
     group_ids,
     split,
+    step_adam,
     sum_bags,
     trim_memory,
     update_rows,
 )
 from gradquorum.core.dtypes import is_bfloat16, real_dtype
+from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, Floats
 from gradquorum.core.engine.interface import (
     AbstractDenseReducer,
     AbstractEngine,
@@ -260,6 +265,28 @@ class NativeEngine(AbstractEngine):
         num_threads: int | None = None,
     ) -> NDArray[Any]:
         return cast("NDArray[Any]", sum_bags(table, ids, bounds, weights, _num_threads(num_threads)))
+
+    def step_adam(
+        self, step: AdamStep, table: AdamTable, ids: NDArray[np.int64] | None, values: Floats, num_threads: int
+    ) -> None:
+        step_adam(step, table, ids, values, num_threads)
+
+    def defer_adam(
+        self,
+        step: AdamStep,
+        table: AdamTable,
+        backlog: Backlog,
+        ids: NDArray[np.int64],
+        values: Floats,
+        num_threads: int,
+    ) -> bool:
+        return defer_adam(step, table, *backlog, ids, values, num_threads)
+
+    def catch_up(self, table: AdamTable, backlog: Backlog, num_threads: int) -> None:
+        catch_up(table, *backlog, num_threads)
+
+    def current_rows(self, table: AdamTable, backlog: Backlog, ids: NDArray[np.int64], num_threads: int) -> Floats:
+        return cast("Floats", current_rows(table, *backlog, ids, num_threads))
 
     def find_keys(
         self, cells: NDArray[np.int64], salt: int, entries: NDArray[np.int64], ids: NDArray[np.int64], oldest: int

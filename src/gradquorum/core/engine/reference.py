@@ -14,7 +14,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.dtypes import convert, keeps_every_number, real_dtype
-from gradquorum.core.engine import keys
+from gradquorum.core.engine import dense_adam, keys
+from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, Floats
 from gradquorum.core.engine.interface import AbstractDenseReducer, AbstractEngine, AbstractSparseReducer, Block
 from gradquorum.core.engine.partition import split
 from gradquorum.core.engine.records import DenseParts, IdGroups, ReducerSpec, SparseParts
@@ -267,6 +268,39 @@ class ReferenceEngine(AbstractEngine):
         np.add.at(sums, np.arange(len(sums)).repeat(np.diff(bounds)), rows)  # adds one after the other, in order
         return sums
 
+    @keeps_every_number
+    def step_adam(
+        self, step: AdamStep, table: AdamTable, ids: NDArray[np.int64] | None, values: Floats, num_threads: int
+    ) -> None:
+        gradient = values
+        if ids is not None:
+            _check_merged(ids, table.weight)
+            gradient = np.zeros_like(table.weight)
+            gradient[ids] = values
+        dense_adam.step_rows(step, table, slice(None), gradient)
+
+    @keeps_every_number
+    def defer_adam(
+        self,
+        step: AdamStep,
+        table: AdamTable,
+        backlog: Backlog,
+        ids: NDArray[np.int64],
+        values: Floats,
+        num_threads: int,
+    ) -> bool:
+        _check_merged(ids, table.weight)
+        return dense_adam.defer(step, table, backlog, ids, values)
+
+    @keeps_every_number
+    def catch_up(self, table: AdamTable, backlog: Backlog, num_threads: int) -> None:
+        dense_adam.catch_up(table, backlog)
+
+    @keeps_every_number
+    def current_rows(self, table: AdamTable, backlog: Backlog, ids: NDArray[np.int64], num_threads: int) -> Floats:
+        _check_in_table(ids, table.weight)
+        return dense_adam.current(table, backlog, ids).weight
+
     def find_keys(
         self, cells: NDArray[np.int64], salt: int, entries: NDArray[np.int64], ids: NDArray[np.int64], oldest: int
     ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
@@ -280,6 +314,12 @@ class ReferenceEngine(AbstractEngine):
     ) -> None:
         _check_in_table(slots, table)
         table[slots] = keys.uniform(keys.random_bits(key, ids, table.shape[1]), low, span)
+
+
+def _check_merged(ids: NDArray[np.int64], table: Floats) -> None:
+    _check_in_table(ids, table)
+    if (ids[1:] <= ids[:-1]).any():
+        raise ValueError("indices: expected them to ascend without repeats")
 
 
 def _check_in_table(indices: NDArray[np.int64], table: NDArray[Any]) -> None:

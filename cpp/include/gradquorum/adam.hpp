@@ -1,0 +1,125 @@
+/// Dense Adam on a gradient of some rows: in one pass over the table, or with the other rows waiting.
+///
+/// `dense_adam.py` defines the arithmetic, and docs/internals.md derives it. T is the type of the table.
+#pragma once
+
+#include <algorithm>
+#include <cmath>
+#include <cstddef>
+#include <cstdint>
+#include <stdexcept>
+
+#include "gradquorum/table.hpp"
+
+namespace gradquorum {
+
+/// Throws std::out_of_range or std::invalid_argument unless the ids are rows of a table, ascending and distinct.
+inline void check_merged(const OwnIds& ids, const Table& table) {
+  ids.check_in_table(table.num_rows);
+  if (!ids.ascend()) throw std::invalid_argument("indices: expected them to ascend without repeats");
+}
+
+/// Steps all rows by a dense gradient.
+template <class T>
+void step_adam(const AdamStep& step, const Table& table, const T* values, std::size_t num_threads) {
+  for_pieces_of_rows(num_threads, table.num_rows, table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
+    GRADQUORUM_DISPATCH(step_adam_rows<T>(step, table, begin, end, values + begin * table.width));
+  });
+}
+
+/// Steps all rows: those of `count` ids by `values`, and the others by zeros. If it throws, nothing has changed.
+template <class T>
+void step_adam(const AdamStep& step, const Table& table, const std::int64_t* ids, const T* values, std::size_t count,
+               std::size_t num_threads) {
+  const OwnIds own(ids, count);
+  check_merged(own, table);
+  const std::int64_t* const first = own.data();
+  for_pieces_of_rows(num_threads, table.num_rows, table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
+    auto i = static_cast<std::size_t>(std::lower_bound(first, first + count, static_cast<std::int64_t>(begin)) - first);
+    for (; i < count && static_cast<std::size_t>(first[i]) < end; ++i) {
+      const auto row = static_cast<std::size_t>(first[i]);
+      if (begin < row) GRADQUORUM_DISPATCH(step_adam_rows<T>(step, table, begin, row, nullptr));
+      GRADQUORUM_DISPATCH(step_adam_rows<T>(step, table, row, row + 1, values + i * table.width));
+      begin = row + 1;
+    }
+    GRADQUORUM_DISPATCH(step_adam_rows<T>(step, table, begin, end, nullptr));
+  });
+}
+
+/// Adds a missed step to a plan. Returns whether the plan is still exact enough.
+template <class T>
+bool extend(Plan<T>& plan, const AdamStep& step) {
+  constexpr double tiny = 1e-30;
+  const double keep = static_cast<T>(step.keep);
+  plan.keep *= keep;
+  plan.decay1 = plan.decay1 * step.beta1 < tiny ? 0 : plan.decay1 * step.beta1;
+  plan.decay2 *= static_cast<T>(step.beta2);
+  plan.size *= keep;
+  plan.error *= keep;
+  for (double& term : plan.terms) term *= keep;
+  if (plan.decay1 != 0) {
+    const double root = std::sqrt(plan.decay2);
+    const double rate = step.lr * plan.decay1 / root, ratio = step.eps / root / plan.center;
+    double rest = rate;
+    if (ratio < 2) {  // Beyond that the series diverges, and all of the step counts as error.
+      for (double& term : plan.terms) {
+        term += rest;
+        rest *= 1 - ratio;
+      }
+    }
+    plan.size += std::abs(rate) / std::max(ratio, 1.0);
+    plan.error += std::abs(rest) / std::min(ratio, 1.0);
+  }
+  const bool in_range = plan.keep >= tiny && plan.keep <= 1 && plan.decay2 >= tiny && plan.size <= 1 / tiny;
+  return in_range && plan.center >= tiny && plan.center <= 1 / tiny && plan.error <= Plan<T>::tolerance * plan.size;
+}
+
+/// Steps only the rows of `count` ids, and adds the step to the backlog of the others.
+///
+/// Returns false if the backlog cannot take the step. Then nothing has changed, and neither has it after an exception.
+template <class T>
+bool defer_adam(const AdamStep& step, const Table& table, Backlog& backlog, const std::int64_t* ids, const T* values,
+                std::size_t count, std::size_t num_threads) {
+  const OwnIds own(ids, count);
+  check_merged(own, table);
+  const std::size_t now = backlog.num_steps;
+  if (now >= backlog.capacity || step.penalty != 0) return false;
+  Plan<T>* const plans = static_cast<Plan<T>*>(backlog.plans);
+  const Buffer memory(backlog.capacity * sizeof(Plan<T>));
+  Plan<T>* const extended = memory.as<Plan<T>>();
+  std::copy_n(plans, now, extended);
+  extended[now] = Plan<T>{1, 1, 1, 1.1 * step.eps, 0, 0, {}};
+  for (std::size_t i = 0; i <= now; ++i)
+    if (!extend(extended[i], step)) return false;
+  for_pieces_of_rows(num_threads, count, 3 * table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
+    GRADQUORUM_DISPATCH(catch_up_rows<T>(UpdateTask{table, own.data(), values, begin, end}, backlog, &step));
+  });
+  std::copy_n(extended, now + 1, plans);
+  backlog.num_steps = now + 1;
+  return true;
+}
+
+/// Brings all rows up to date, which empties the backlog.
+template <class T>
+void catch_up(const Table& table, Backlog& backlog, std::size_t num_threads) {
+  if (backlog.num_steps == 0) return;
+  for_pieces_of_rows(num_threads, table.num_rows, table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
+    GRADQUORUM_DISPATCH(catch_up_rows<T>(UpdateTask{table, nullptr, nullptr, begin, end}, backlog, nullptr));
+  });
+  backlog.num_steps = 0;
+}
+
+/// Returns the rows of `count` ids as they would be after catch_up. Throws std::out_of_range or std::bad_alloc.
+template <class T>
+Buffer current_rows(const Table& table, const Backlog& backlog, const std::int64_t* ids, std::size_t count,
+                    std::size_t num_threads) {
+  const OwnIds own(ids, count);
+  own.check_in_table(table.num_rows);
+  Buffer out(checked_mul(count, table.width * sizeof(T)));
+  for_pieces_of_rows(num_threads, count, 3 * table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
+    GRADQUORUM_DISPATCH(read_waiting_rows<T>(table, backlog, own.data() + begin, end - begin, out.as<T>() + begin * table.width));
+  });
+  return out;
+}
+
+}  // namespace gradquorum

@@ -1,0 +1,157 @@
+"""Dense Adam in NumPy: its definition, which the native kernels match bit for bit.
+
+Unlike a row optimizer, it moves every row in every step. A row without a gradient may wait, and later make all the
+steps that it has missed at once. ``docs/internals.md`` derives how.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+Floats = NDArray[np.floating]
+
+_KEEP, _DECAY1, _DECAY2, _CENTER, _SIZE, _ERROR, _TERMS = range(7)
+"""The columns of a plan, as `Plan` in ``tasks.hpp`` describes them."""
+_NUM_TERMS = {4: 8, 8: 16}
+"""The length of a plan's series, by the bytes of the table's dtype."""
+_TOLERANCE = {4: 2.0**-24, 8: 1e-14}
+"""The bound on the relative error of that series."""
+_TINY = 1e-30
+"""The factors of a plan stay above this, so that float32 can hold them."""
+
+
+class AdamStep(NamedTuple):
+    """One step for a weight w with gradient g. Both bias corrections are folded into `lr` and `eps`.
+
+    ``g += penalty * w;  m = beta1 * m + (1 - beta1) * g;  v = beta2 * v + (1 - beta2) * g**2``, and then
+    ``w = keep * w - lr * m / (sqrt(v) + eps)``.
+    """
+
+    lr: float
+    eps: float
+    beta1: float
+    beta2: float
+    keep: float = 1.0
+    penalty: float = 0.0
+
+
+class AdamTable(NamedTuple):
+    """A weight and its two moments: contiguous arrays `[rows, width]` of one dtype, float32 or float64."""
+
+    weight: Floats
+    mean: Floats
+    square: Floats
+
+
+class Backlog(NamedTuple):
+    """The steps that the rows of a table have missed since all were last up to date. It begins as zeros."""
+
+    last: NDArray[np.int32]
+    """`[rows + 1]`: how many of these steps each row has made. The final entry is the number of steps."""
+    plans: NDArray[np.float64]
+    """`[capacity, plan_width]`: plan `i` brings a row that has made `i` steps up to date."""
+
+    @classmethod
+    def empty(cls, weight: Floats, capacity: int) -> Backlog:
+        """Return one with room for so many steps."""
+        return cls(np.zeros(len(weight) + 1, np.int32), np.zeros((capacity, _TERMS + _NUM_TERMS[weight.itemsize])))
+
+    @property
+    def num_steps(self) -> int:
+        """The number of steps since all rows were up to date."""
+        return int(self.last[-1])
+
+
+def step_rows(step: AdamStep, table: AdamTable, rows: NDArray[np.int64] | slice, gradient: Floats) -> None:
+    """Step distinct rows that are up to date."""
+    weight, mean, square = (array[rows] for array in table)
+    number = weight.dtype.type
+    if step.penalty:
+        gradient = gradient + number(step.penalty) * weight
+    if step.beta1 > 0.5:
+        mean = mean + (gradient - mean) * number(1 - step.beta1)
+    else:
+        mean = gradient + (gradient - mean) * number(-step.beta1)
+    square = square * number(step.beta2) + number(1 - step.beta2) * gradient * gradient
+    table.weight[rows] = weight * number(step.keep) - number(step.lr) * mean / (np.sqrt(square) + number(step.eps))
+    table.mean[rows] = _flushed(mean, step.eps)
+    table.square[rows] = _flushed(square, step.eps)
+
+
+def _flushed(moment: Floats, eps: float | Floats) -> Floats:
+    """Replace denormal numbers by zeros, unless `eps` is so small that they count."""
+    return np.where((np.abs(moment) < np.finfo(moment.dtype).tiny) & (eps > 1e-13), 0, moment)
+
+
+def current(table: AdamTable, backlog: Backlog, ids: NDArray[np.int64]) -> AdamTable:
+    """Return copies of some rows and their moments, brought up to date."""
+    result = AdamTable(*(array[ids] for array in table))
+    behind = np.flatnonzero(backlog.last[ids] < backlog.num_steps)
+    weight, mean, square = (array[behind] for array in result)
+    exact = backlog.plans[backlog.last[ids[behind]]].T[:, :, None]
+    plan = exact.astype(weight.dtype)
+    inverse = 1 / (np.sqrt(square) + plan[_CENTER])
+    u = plan[_CENTER] * inverse
+    even, odd = plan[-2:]
+    for k in range(len(plan) - 3, _TERMS, -2):
+        even = even * (u * u) + plan[k - 1]
+        odd = odd * (u * u) + plan[k]
+    result.weight[behind] = weight * plan[_KEEP] - mean * inverse * (even + odd * u)
+    # An infinite mean becomes NaN, as in a step.
+    result.mean[behind] = _flushed(mean * plan[_DECAY1] + (mean - mean), exact[_CENTER])
+    result.square[behind] = _flushed(square * plan[_DECAY2], exact[_CENTER])
+    return result
+
+
+def catch_up(table: AdamTable, backlog: Backlog) -> None:
+    """Do what `AbstractEngine.catch_up` does."""
+    for array, rows in zip(table, current(table, backlog, np.arange(len(table.weight))), strict=True):
+        array[:] = rows
+    backlog.last[:] = 0
+
+
+def defer(step: AdamStep, table: AdamTable, backlog: Backlog, ids: NDArray[np.int64], gradient: Floats) -> bool:
+    """Do what `AbstractEngine.defer_adam` does, for checked ids."""
+    now = backlog.num_steps
+    if now >= len(backlog.plans) or step.penalty:
+        return False
+    plans = backlog.plans[: now + 1].copy()
+    plans[now] = 0
+    plans[now, :_SIZE] = 1, 1, 1, 1.1 * step.eps  # The center lies ahead, because eps grows against a decaying root.
+    if not _extend(plans.T, step, table.weight.dtype):
+        return False
+    for array, rows in zip(table, current(table, backlog, ids), strict=True):
+        array[ids] = rows
+    step_rows(step, table, ids, gradient)
+    backlog.plans[: now + 1] = plans
+    backlog.last[ids] = backlog.last[-1] = now + 1
+    return True
+
+
+def _extend(columns: NDArray[np.float64], step: AdamStep, dtype: np.dtype[np.floating]) -> bool:
+    """Add a missed step to plans, and return whether all of them are still exact enough."""
+    keep, decay1, decay2, center, size, error, *terms = columns
+    # A step multiplies by factors that are rounded to the dtype, so a missed one does too.
+    keep *= dtype.type(step.keep)
+    columns[_SIZE:] *= dtype.type(step.keep)
+    decay2 *= dtype.type(step.beta2)
+    decay1 *= step.beta1
+    decay1[decay1 < _TINY] = 0
+
+    moves = decay1 != 0
+    rate = step.lr * decay1 / np.sqrt(decay2)
+    ratio = step.eps / np.sqrt(decay2) / center
+    converges = moves & (ratio < 2)
+    rest = rate.copy()
+    for term in terms:
+        term[converges] += rest[converges]
+        rest[converges] *= 1 - ratio[converges]
+    size[moves] += (np.abs(rate) / np.maximum(ratio, 1))[moves]
+    error[moves] += (np.abs(rest) / np.minimum(ratio, 1))[moves]
+
+    in_range = (keep >= _TINY) & (keep <= 1) & (decay2 >= _TINY) & (size <= 1 / _TINY)
+    in_range &= (center >= _TINY) & (center <= 1 / _TINY)
+    return bool(np.all(in_range & (error <= _TOLERANCE[dtype.itemsize] * size)))

@@ -1,0 +1,70 @@
+"""The kernels of dense Adam: waiting gives what one pass gives, and the same bits on any engine and threads."""
+
+import numpy as np
+import pytest
+
+from gradquorum.core.engine import get_engine
+from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog
+
+STEP = AdamStep(0.01, 1e-6, 0.9, 0.999)
+
+
+def new_table(shape, dtype):
+    return AdamTable(np.random.default_rng(0).normal(size=shape).astype(dtype), *np.zeros((2, *shape), dtype))
+
+
+def train(engine, table, num_steps, capacity, num_threads=1):
+    """Step under a schedule of all settings. Return the number of passes over the table."""
+    rng, backlog, num_passes = np.random.default_rng(1), Backlog.empty(table.weight, capacity), 0
+    num_rows, width = table.weight.shape
+    for count in range(1, num_steps + 1):
+        step = AdamStep(0.01 * rng.random(), 1e-6 * (1 - 0.99**count), rng.uniform(0.4, 0.99), 0.999, 0.9995)
+        ids = np.unique(rng.integers(num_rows, size=rng.integers(num_rows // 8)))
+        values = (rng.normal(size=(len(ids), width)) * 0.1 ** (ids[:, None] % 9)).astype(table.weight.dtype)
+        if not engine.defer_adam(step, table, backlog, ids, values, num_threads):
+            num_passes += 1
+            engine.catch_up(table, backlog, num_threads)
+            engine.step_adam(step, table, ids, values, num_threads)
+    before = np.array(table)
+    rows = engine.current_rows(table, backlog, np.arange(num_rows), num_threads)
+    np.testing.assert_array_equal(table, before)
+    engine.catch_up(table, backlog, num_threads)
+    np.testing.assert_array_equal(rows, table.weight)
+    return num_passes
+
+
+@pytest.mark.parametrize(("dtype", "error"), [("float32", 1e-5), ("float64", 1e-13)])
+def test_waiting_gives_what_one_pass_gives(engine, dtype, error):
+    waited, passed = new_table((32, 5), dtype), new_table((32, 5), dtype)
+    assert train(get_engine(engine), waited, 300, 100) < 20
+    assert train(get_engine(engine), passed, 300, 0) == 300
+    np.testing.assert_allclose(waited, passed, rtol=0, atol=error)
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+@pytest.mark.parametrize(("shape", "num_steps"), [((40, 1), 300), ((40, 19), 60), ((3000, 40), 12)])
+def test_bits_depend_neither_on_the_engine_nor_on_the_threads(dtype, shape, num_steps):
+    got, expected = new_table(shape, dtype), new_table(shape, dtype)
+    assert train(get_engine(), got, num_steps, 250, 3) == train(get_engine("reference"), expected, num_steps, 250)
+    for engine, table in (get_engine(), got), (get_engine("reference"), expected):
+        engine.step_adam(STEP._replace(penalty=0.1), table, None, np.ones(shape, dtype), 3)
+    np.testing.assert_array_equal(got, expected)
+
+
+@pytest.mark.parametrize(("eps", "is_kept"), [(1e-8, False), (1e-18, True)])
+def test_denormal_moments_become_zero_unless_eps_is_tiny(engine, eps, is_kept):
+    table = AdamTable(*np.full((3, 1, 1), np.finfo("float32").tiny))
+    get_engine(engine).step_adam(STEP._replace(eps=eps), table, None, np.zeros((1, 1), "float32"), 1)
+    assert table.mean.any() == table.square.any() == is_kept
+
+
+@pytest.mark.parametrize(("ids", "error"), [([0, 4], IndexError), ([-1, 0], IndexError), ([1, 1], ValueError)])
+def test_bad_ids_are_refused_and_nothing_changes(engine, ids, error):
+    table = new_table((4, 2), "float64")
+    backlog, gradient = Backlog.empty(table.weight, 4), (np.array(ids), np.ones((2, 2)))
+    with pytest.raises(error):
+        get_engine(engine).step_adam(STEP, table, *gradient, 1)
+    with pytest.raises(error):
+        get_engine(engine).defer_adam(STEP, table, backlog, *gradient, 1)
+    np.testing.assert_array_equal(table, new_table((4, 2), "float64"))
+    assert not backlog.last.any()
