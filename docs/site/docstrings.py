@@ -11,6 +11,14 @@ class Docstrings(griffe.Extension):
             text = re.sub(r"^Example:$", "Examples:", obj.docstring.value, flags=re.MULTILINE)  # Griffe's word
             obj.docstring.value = re.sub(r"`+docs/([\w-]+\.md)`+", r"[docs/\1](../\1)", text)
 
+    def on_module_members(self, *, mod, **_):
+        """Show a class that is defined as ``GradQuorumSGD`` under its public name."""
+        for name in [name for name in mod.members if name.startswith("GradQuorum")]:
+            public = name.removeprefix("GradQuorum")
+            if public in mod.members:
+                mod.members[public] = mod.members.pop(name)
+                mod.members[public].name = public
+
     def on_class(self, *, cls, **_):
         """Let members inherit docstrings, as `help` does, and add the details of bases that have no page."""
         for base in cls.mro():

@@ -28,6 +28,7 @@ from gradquorum.torch.modules import module_specs
 from gradquorum.torch.nn.embeddings import Embedding, EmbeddingBag
 from gradquorum.torch.nn.fuse import fuse
 from gradquorum.torch.nn.keyed import KeyedEmbedding, KeyedEmbeddingBag
+from gradquorum.torch.nn.sparsify import sparsify
 from gradquorum.torch.pool.pool import WorkerPool
 from gradquorum.torch.replicas.parameters import load_parameters, make_parameters
 from gradquorum.torch.replicas.replica import fetch, make_replica
@@ -48,6 +49,7 @@ __all__ = [
     "make_parameters",
     "make_replica",
     "module_specs",
+    "sparsify",
     "take_grad",
 ]
 

@@ -60,7 +60,7 @@ class _MakeSubclass(Protocol):
     def __call__(self, kind: type[T], like: object, /, *args: object, **options: object) -> T: ...
 
 
-_SUBCLASSES = "keyed tables, replicas and pools"
+_SUBCLASSES = "keyed tables, sparsify, replicas and pools"
 
 unguarded: Callable[[], AbstractContextManager[None]] = _function("_C.DisableTorchFunctionSubclass", _SUBCLASSES)
 """Returns a block in which the `__torch_function__` of subclasses is not called."""
@@ -74,21 +74,70 @@ swap_contents: Callable[[Tensor, Tensor], None] = _function("_C._swap_tensor_imp
 """Swaps what two tensors hold. Unlike `torch.utils.swap_tensors`, it lets their views and graphs live on."""
 is_alias_of: Callable[[Tensor, Tensor], bool] = _function("_C._is_alias_of", "replicas")
 """Tells whether two tensors have one storage."""
+undispatched: Callable[[], AbstractContextManager[None]] = _function("_C._DisableTorchDispatch", "sparsify")
+"""Returns a block in which no `__torch_dispatch__` is called."""
+has_storage: Callable[[Tensor], bool] = _function("_C._has_storage", "sparsify")
+"""Tells whether a tensor has memory, which those inside `vmap` do not."""
+STATE_DICT_CODE = _function("nn.Module._save_to_state_dict", "sparsify").__code__
+"""The code that detaches parameters for a `state_dict`. Other code may get a subclass, with the right values."""
+_use_count = _function("_C._storage_Use_Count", "sparsify, and moving a table in pieces")
+_handle_of = _attribute("_cdata", "sparsify, and moving a table in pieces")
 
-_storage_use_count = _function("_C._storage_Use_Count", "moving a table in pieces")
-_storage_pointer = _attribute("_cdata", "moving a table in pieces")
+
+def num_users(tensor: Tensor) -> int:
+    """Return how many tensors and arrays have a tensor's storage, including this one."""
+    storage = tensor.untyped_storage()
+    count: int = _use_count(_handle_of(storage))
+    return count - 1  # The object `storage` counts too.
 
 
-def num_users(storage: torch.UntypedStorage) -> int:
-    """Return how many tensors and storage objects have a storage."""
-    return int(_storage_use_count(_storage_pointer(storage)))
+_lazy_clone = _function("_lazy_clone", "sparsify")
+
+
+def is_allocated_by_pytorch(tensor: Tensor) -> bool:
+    """Tell whether a plain tensor's memory is not that of a NumPy array, of a file, or shared between processes."""
+    if tensor.untyped_storage().resizable():
+        return True
+    try:
+        _lazy_clone(tensor)  # It copies nothing, and refuses memory that has another owner.
+    except RuntimeError:
+        return False
+    tensor.data_ptr()  # This ends the copy-on-write, again without a copy.
+    return True
+
+
+_may_assign_data = _function("_has_compatible_shallow_copy_type", "sparsify")
+
+
+def watch_data_assignments(hook: Callable[[Tensor], None]) -> object:
+    """Call ``hook(value)`` in each ``tensor.data = value`` that involves a dispatch subclass, while the result lives.
+
+    PyTorch tells no subclass of that assignment, but it asks the dispatcher whether the two tensors are compatible.
+    """
+
+    def may_assign(tensor: Tensor, value: Tensor) -> bool:
+        if tensor is not value:
+            hook(value)
+        with unguarded(), undispatched():
+            return bool(_may_assign_data(tensor, value))
+
+    library = torch.library.Library("aten", "IMPL")
+    library.impl("_has_compatible_shallow_copy_type", torch.compiler.disable(may_assign), "PythonTLSSnapshot")
+    return library
+
+
+def disable_compiler(function: Hook, reason: str) -> Any:
+    """Do what `torch.compiler.disable` does. Its argument `reason` is newer than PyTorch 2.6."""
+    if "reason" in inspect.signature(torch.compiler.disable).parameters:
+        return torch.compiler.disable(function, reason=reason)
+    return torch.compiler.disable(function)
 
 
 # Autograd
 
 version_of: Callable[[Tensor], int] = _attribute("_version", "replicas and pools")
 """Returns the number of a tensor's changes in place."""
-are_transforms_active: Callable[[], bool] = _function("_C._are_functorch_transforms_active", "fuse")
+are_transforms_active: Callable[[], bool] = _function("_C._are_functorch_transforms_active", "fuse and sparsify")
 """Tells whether this code runs under `torch.func`."""
 _hooks_before = _attribute("_backward_hooks", _SUBCLASSES)
 _hooks_after = _attribute("_post_accumulate_grad_hooks", _SUBCLASSES)
@@ -97,6 +146,22 @@ _hooks_after = _attribute("_post_accumulate_grad_hooks", _SUBCLASSES)
 def gradient_hooks(parameter: Tensor) -> tuple[dict[int, Hook], dict[int, Hook]]:
     """Return the hooks that run before a parameter's gradient is accumulated, and those that run after that."""
     return _hooks_before(parameter) or {}, _hooks_after(parameter) or {}
+
+
+def renew_gradient_hooks(parameter: Tensor) -> None:
+    """Tell autograd again of a parameter's hooks, which it forgets when the parameter's contents are swapped."""
+    for name in "_backward_hooks", "_post_accumulate_grad_hooks":
+        setattr(parameter, name, _attribute(name, "sparsify")(parameter))
+
+
+_num_dispatch_modes = _function("_C._len_torch_dispatch_stack", "sparsify")
+_dual_level = _attribute("_current_level", "sparsify")
+
+
+def is_transformed() -> bool:
+    """Tell whether something records or changes PyTorch's operations, and so would miss what a kernel of ours does."""
+    is_recorded = torch.jit.is_tracing() or _num_dispatch_modes() > 0
+    return bool(is_recorded or are_transforms_active() or _dual_level(torch.autograd.forward_ad) >= 0)
 
 
 _scaler_states = _attribute("_per_optimizer_states", "MicroBatchAccumulator(scaler=)")

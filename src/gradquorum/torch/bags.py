@@ -83,5 +83,10 @@ def coalesced(grad: Any) -> Any:
     ids, rows = np.ascontiguousarray(grad._indices().numpy()[0]), grad._values()
     if (ids[1:] > ids[:-1]).all():
         return as_sparse(ids, rows, grad.shape)
+    return as_sparse(*merged(ids, rows), grad.shape)
+
+
+def merged(ids: NDArray[np.int64], rows: torch.Tensor) -> tuple[NDArray[np.int64], torch.Tensor]:
+    """Return the distinct ids in ascending order, and the sum of each one's rows in new memory."""
     groups = get_engine().group_ids(ids)
-    return as_sparse(groups.distinct, torch.from_numpy(Bags(groups.order, groups.bounds).sum(rows)), grad.shape)
+    return groups.distinct, torch.from_numpy(Bags(groups.order, groups.bounds).sum(rows))

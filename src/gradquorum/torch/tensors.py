@@ -31,10 +31,14 @@ def as_tensor(array: NDArray[Any]) -> torch.Tensor:
     return torch.from_numpy(array)
 
 
-def as_sparse(ids: NDArray[np.int64], rows: torch.Tensor, shape: tuple[int, ...]) -> torch.Tensor:
-    """Return ascending, distinct ids and their rows as a sparse tensor on the same memory."""
+def as_sparse(
+    ids: NDArray[np.int64], rows: torch.Tensor, shape: tuple[int, ...], *, is_coalesced: bool = True
+) -> torch.Tensor:
+    """Return ids and their rows as a sparse tensor on the same memory. Coalesced ids ascend without repeats."""
     indices = torch.from_numpy(ids[None])
-    return torch.sparse_coo_tensor(indices, rows, shape, device="cpu", is_coalesced=True, check_invariants=False)
+    return torch.sparse_coo_tensor(
+        indices, rows, shape, device="cpu", is_coalesced=is_coalesced, check_invariants=False
+    )
 
 
 def like_parameter(grad: torch.Tensor, parameter: torch.Tensor) -> torch.Tensor:

@@ -221,18 +221,19 @@ def test_loaded_state_of_a_smaller_table_changes_no_table(name):
 
 
 def test_names_that_are_not_replaced_are_pytorchs():
-    assert (optim.AdamW, optim.lr_scheduler) == (torch.optim.AdamW, torch.optim.lr_scheduler)
+    assert (optim.RMSprop, optim.lr_scheduler) == (torch.optim.RMSprop, torch.optim.lr_scheduler)
     assert not hasattr(optim, "Adamm")
     assert optim.__path__ != torch.optim.__path__
     starred = {}
     exec("from gradquorum.torch.optim import *", starred)
-    expected = {name: getattr(optim if name in NAMES else torch.optim, name) for name in torch.optim.__all__ + NAMES}
-    assert all(expected[name].__module__ == optim.__name__ for name in NAMES)
+    ours = [*NAMES, "Adam", "AdamW"]
+    expected = {name: getattr(optim if name in ours else torch.optim, name) for name in torch.optim.__all__ + ours}
+    assert all(expected[name].__module__ == optim.__name__ for name in ours)
     assert starred.keys() - {"__builtins__"} == expected.keys() <= set(dir(optim))
     assert all(starred[name] is vars(optim)[name] is value for name, value in expected.items())
 
 
-@pytest.mark.parametrize("name", ["lr_scheduler", "swa_utils", "optimizer", "adam", "adamw"])
+@pytest.mark.parametrize("name", ["lr_scheduler", "swa_utils", "optimizer", "rmsprop"])
 def test_submodules_are_pytorchs(name):
     found = {}
     exec(f"import gradquorum.torch.optim.{name} as one; from gradquorum.torch.optim import {name} as other", found)

@@ -20,19 +20,22 @@ class PlainLoop:
         while drawn := list(itertools.islice(batches, self.batches_per_step)):
             self.model.zero_grad()
             shares, total = np.array([weight(batch) for batch in drawn]) / sum(map(weight, drawn)), 0.0
-            before = self._state()
+            before, outputs = self._state(), []
             for slot, (batch, share) in enumerate(zip(drawn, shares.tolist(), strict=True)):
                 self._restore(before)
                 with torch.random.fork_rng():
                     seeds = np.random.SeedSequence([self.seed, self.step, slot]).generate_state(3).tolist()
                     torch.manual_seed(seeds[0]), np.random.seed(seeds[1]), random.seed(seeds[2])
-                    loss = loss_of(self.model, batch) * share
+                    loss = loss_of(self.model, batch)
+                    loss, output = loss if isinstance(loss, tuple) else (loss, None)
+                    outputs.append(output)
+                    loss = loss * share
                     loss.backward()
                 total, loss = total + loss.item(), None  # its graph knows the parameters' shapes
                 kept = self._state() if slot == 0 else kept  # noqa: F821
             self._restore(kept)
             self.step += 1
-            yield types.SimpleNamespace(number=self.step - 1, loss=total)
+            yield types.SimpleNamespace(number=self.step - 1, loss=total, outputs=outputs)
 
     def _state(self):
         """Return copies of all buffers and simple attributes. A tensor with a graph counts as None."""

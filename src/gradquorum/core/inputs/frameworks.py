@@ -72,7 +72,7 @@ def from_torch(what: str, tensor: Any) -> tuple[NDArray[Any], bool]:
 
 def _check_no_parameter(what: str, tensor: Any) -> None:
     """Refuse a parameter where its gradient is meant: its values would count as one."""
-    if type(tensor) is sys.modules["torch"].nn.Parameter:
+    if type(tensor) is sys.modules["torch"].nn.Parameter or type(tensor).__name__ == "SparsifiedWeight":
         raise InvalidArgumentError(
             f"{what}: expected a gradient, got a parameter; give its .grad, or its .detach() if its values are meant"
         )

@@ -1,38 +1,36 @@
-"""PyTorch's optimizers for sparse gradients, with each step fused into one pass over the touched rows.
+"""PyTorch's optimizers for embeddings, with each step fused into one pass over the rows that it moves.
 
 Write ``from gradquorum.torch import optim`` in place of ``from torch import optim``. Constructors, parameter groups,
 schedulers, hooks, closures and `GradScaler` work as they do there, and a `state_dict` loads both ways. Results differ
-from PyTorch's by rounding only. All other names and submodules, such as `Adam` and `lr_scheduler`, are those of
+from PyTorch's by rounding only. All other names and submodules, such as `RMSprop` and `lr_scheduler`, are those of
 `torch.optim`.
 
 The kernels cover contiguous float32 and float64 parameters on the CPU, with dense gradients or sparse ones, coalesced
 or not. All other parameters, and options such as momentum, are left to PyTorch's own code.
 
-These four also step keyed tables, such as that of `gradquorum.torch.KeyedEmbedding`. Their `state_dict` then has `ids`.
+All but `Adam` and `AdamW` also step keyed tables, such as that of `gradquorum.torch.KeyedEmbedding`. Their
+`state_dict` then has `ids`.
 """
 
 from __future__ import annotations
 
 import math
 import sys
-from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from abc import ABC
+from collections.abc import Sequence
 from types import ModuleType
 from typing import Any
 
 import torch
 from torch.optim.adam import adam as adam_step
 
-from gradquorum.core.engine import engine_name
 from gradquorum.core.engine.row_updates import RowUpdate
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables import optimizers
-from gradquorum.torch.optim._steps import FusedStep, KeyedStep, is_covered
-from gradquorum.torch.weights.keyed import KeyedWeight
+from gradquorum.torch.optim._adam import DenseAdam
+from gradquorum.torch.optim._base import FusedOptimizer, Group
 
-__all__ = ["SGD", "Adagrad", "RowWiseAdagrad", "SparseAdam"]
-
-_Group = dict[str, Any]
+__all__ = ["SGD", "Adagrad", "Adam", "AdamW", "RowWiseAdagrad", "SparseAdam"]
 
 
 def __getattr__(name: str) -> Any:
@@ -42,174 +40,7 @@ def __getattr__(name: str) -> Any:
     return getattr(torch.optim, name)
 
 
-class _FusedOptimizer:
-    """Divides a step between the kernels and PyTorch. Subclasses give the rule, and PyTorch's class as a second base.
-
-    It is no `Optimizer` itself. pykeen indexes the subclasses of `Optimizer` by name, and skips only those whose parent
-    is of another package: below a parent of ours it would find a second ``Adagrad``, and fail to import.
-    """
-
-    param_groups: list[_Group]
-    """The groups of parameters, each with its options, as in PyTorch."""
-    state: dict[Any, dict[str, Any]]
-    """The state of each parameter, as in PyTorch."""
-
-    _rule: type[optimizers.RowOptimizer]
-    """The row optimizer that has the same state."""
-    _uncovered_options: tuple[str, ...] = ()
-    """A group in which one of these is set is left to PyTorch."""
-    _was_made_fused = False
-
-    @property
-    def _step_supports_amp_scaling(self) -> bool:
-        """Whether `GradScaler` leaves unscaling and skipping to the step, which only PyTorch's ``fused`` code does.
-
-        PyTorch sets this once, in the constructor, but a group that is loaded or added may have another ``fused``.
-        """
-        return self._was_made_fused and all(group.get("fused") for group in self.param_groups)
-
-    @_step_supports_amp_scaling.setter
-    def _step_supports_amp_scaling(self, value: bool) -> None:
-        self._was_made_fused = value
-
-    def _begin_step(self, group: _Group, parameter: Any) -> RowUpdate:
-        """Make a parameter's state if it has none, count the step in it, and return the step for the kernels."""
-        raise NotImplementedError
-
-    def _step_unfused(self, groups: Sequence[_Group]) -> None:
-        """Step these groups by the code of the class of PyTorch that this one replaces."""
-        step = super(_FusedOptimizer, type(self)).step  # type: ignore[misc] # of the second base
-        if getattr(step, "hooked", False):  # the hooks run around our own step
-            step = step.__wrapped__
-        view: Any = object.__new__(type(self))
-        vars(view).update(vars(self), param_groups=groups)
-        step(view)
-
-    def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Step all parameters that have a gradient, and return what the closure returns.
-
-        Args:
-            closure: computes the loss and its gradients; it is called first.
-
-        Raises:
-            InvalidArgumentError: a sparse gradient has an id outside its parameter, or a loaded state does not fit its
-                parameter, or a keyed table has an option such as momentum. Nothing has changed.
-            ResourceExhaustedError: a keyed table has no memory to grow. Nothing has changed.
-        """
-        with torch.enable_grad():
-            loss = None if closure is None else closure()
-        self._step()
-        return loss
-
-    @torch.compiler.disable  # type: ignore[untyped-decorator] # the kernels are nothing that it could trace
-    def _step(self) -> None:
-        fused: list[tuple[_Group, FusedStep | KeyedStep]] = []
-        unfused = []
-        for group in self.param_groups:
-            is_plain = engine_name == "native" and not any(group.get(name) for name in self._uncovered_options)
-            rest = []
-            for parameter in group["params"]:
-                if parameter.grad is None:
-                    continue
-                self._check_state(parameter)
-                if type(parameter) is KeyedWeight:
-                    fused.append((group, self._prepare_keyed(group, parameter)))
-                elif is_plain and is_covered(parameter, self._state_of(parameter)):
-                    fused.append((group, FusedStep.of(parameter, negate=group.get("maximize", False))))
-                else:
-                    rest.append(parameter)
-            if rest:
-                unfused.append({**group, "params": rest})
-        if unfused:  # first: PyTorch may refuse it
-            self._step_unfused(unfused)
-        for group, step in fused:
-            update = self._begin_step(group, step.parameter)
-            step.run(update, self._state_of(step.parameter))
-
-    def _prepare_keyed(self, group: _Group, parameter: KeyedWeight) -> KeyedStep:
-        for name in self._uncovered_options:
-            if group.get(name):
-                raise InvalidArgumentError(
-                    f"step: expected no {name} for a keyed table, got {group[name]!r}; gradquorum.torch.optim leaves "
-                    "that option to PyTorch, so give the table a parameter group without it. Nothing has changed"
-                )
-        parameter.own.attach_optimizer_state(
-            self.state[parameter] if self._rule.state_names else {}, self._row_optimizer()
-        )
-        return KeyedStep.of(parameter, negate=group.get("maximize", False))
-
-    def _row_optimizer(self) -> optimizers.RowOptimizer:
-        """Return one that gives a new row the state that it begins with."""
-        return self._rule()
-
-    def _check_state(self, parameter: Any) -> None:
-        """Refuse a state of another shape, which `load_state_dict` lets in."""
-        expected = self._state_shape(parameter)
-        if type(parameter) is KeyedWeight:
-            expected = len(self.state.get(parameter, {}).get("ids", ())), *expected[1:]
-        for tensor in self._state_of(parameter):
-            if tensor.shape != expected:
-                raise InvalidArgumentError(
-                    f"step: expected a state of shape {list(expected)} for a parameter of shape "
-                    f"{list(parameter.shape)}, got {list(tensor.shape)}; resize the state with the parameter, or make "
-                    "a new optimizer. Nothing has changed"
-                )
-
-    def _state_shape(self, parameter: Any) -> Any:
-        return parameter.shape
-
-    def _state_of(self, parameter: Any) -> list[Any]:
-        state = self.state.get(parameter, {})
-        return [state[name] for name in self._rule.state_names if name in state]
-
-    # Saving and loading. Our hooks are the innermost, so the user's can change what is loaded, and see the result.
-
-    def state_dict(self: Any) -> dict[str, Any]:
-        """Return the state as PyTorch does. That of a keyed table is a copy, by ascending `ids`."""
-
-        def complete(_: Any, saved: dict[str, Any]) -> None:
-            for parameter, key in self._keys_in(saved):
-                saved["state"][key] = _whole_state(parameter, saved["state"][key])
-
-        with self.register_state_dict_post_hook(complete, prepend=True):
-            return super().state_dict()  # type: ignore[misc, no-any-return] # of the second base
-
-    def load_state_dict(self: Any, state_dict: dict[str, Any]) -> None:
-        """Load a state as PyTorch does, but without rounding ids, or a row's sum, to the dtype of the parameter."""
-        loaded: dict[str, Any] = {}
-
-        def restore(_: Any) -> None:
-            for parameter, key in self._keys_in(loaded):
-                saved, state = loaded["state"][key], self.state[parameter]
-                if "ids" in saved:
-                    state["ids"] = saved["ids"]
-                if self._rule.is_rowwise and saved.get("sum") is not None:
-                    state["sum"] = saved["sum"].to(parameter.device, _wide_dtype(parameter))
-
-        with (
-            self.register_load_state_dict_pre_hook(lambda _, final: loaded.update(final)),
-            self.register_load_state_dict_post_hook(restore, prepend=True),
-        ):
-            super().load_state_dict(state_dict)  # type: ignore[misc] # of the second base
-
-    def _keys_in(self, saved: dict[str, Any]) -> Iterator[tuple[Any, Any]]:
-        """Yield the parameters that have a state in a `state_dict`, each with its key."""
-        for group, saved_group in zip(self.param_groups, saved["param_groups"], strict=True):
-            for parameter, key in zip(group["params"], saved_group["params"], strict=True):
-                if key in saved["state"]:
-                    yield parameter, key
-
-    def __getstate__(self) -> dict[str, Any]:
-        attributes: Any = super().__getstate__()
-        states = {parameter: _whole_state(parameter, state) for parameter, state in self.state.items()}
-        return {**attributes, "state": defaultdict(dict, states)}
-
-
-def _whole_state(parameter: Any, state: dict[str, Any]) -> dict[str, Any]:
-    return parameter.own.whole_state(state) if type(parameter) is KeyedWeight else state
-
-
-class SGD(_FusedOptimizer, torch.optim.SGD):  # type: ignore[misc]
+class GradQuorumSGD(FusedOptimizer, torch.optim.SGD):  # type: ignore[misc]
     """`torch.optim.SGD`, fused unless it has momentum or weight decay.
 
     Example:
@@ -226,11 +57,11 @@ class SGD(_FusedOptimizer, torch.optim.SGD):  # type: ignore[misc]
     _rule = optimizers.SGD
     _uncovered_options = ("momentum", "weight_decay", "differentiable", "fused")
 
-    def _begin_step(self, group: _Group, parameter: Any) -> RowUpdate:
+    def _begin_step(self, group: Group, parameter: Any) -> RowUpdate:
         return RowUpdate("sgd", float(group["lr"]))
 
 
-class Adagrad(_FusedOptimizer, torch.optim.Adagrad):  # type: ignore[misc]
+class GradQuorumAdagrad(FusedOptimizer, torch.optim.Adagrad):  # type: ignore[misc]
     """`torch.optim.Adagrad`, fused unless it has weight decay, which PyTorch refuses for sparse gradients."""
 
     _rule = optimizers.Adagrad
@@ -239,7 +70,7 @@ class Adagrad(_FusedOptimizer, torch.optim.Adagrad):  # type: ignore[misc]
     def _row_optimizer(self) -> optimizers.RowOptimizer:
         return optimizers.Adagrad(initial_accumulator_value=self.defaults["initial_accumulator_value"])
 
-    def _begin_step(self, group: _Group, parameter: Any) -> RowUpdate:
+    def _begin_step(self, group: Group, parameter: Any) -> RowUpdate:
         state = self.state[parameter]
         if not state:  # its group was added later
             state.update(
@@ -250,7 +81,27 @@ class Adagrad(_FusedOptimizer, torch.optim.Adagrad):  # type: ignore[misc]
         return RowUpdate("adagrad", lr, group["eps"])
 
 
-class SparseAdam(_FusedOptimizer, torch.optim.SparseAdam):  # type: ignore[misc]
+class GradQuorumAdam(DenseAdam, torch.optim.Adam, ABC):  # type: ignore[misc]
+    """`torch.optim.Adam` in one pass. After `gradquorum.torch.sparsify`, a step costs time by the touched rows.
+
+    It also takes sparse gradients. One of those stands for the dense gradient with zeros, so every row moves.
+    """
+
+    @classmethod
+    def __subclasshook__(cls, other: type) -> Any:
+        """Let ``isinstance(optimizer, optim.Adam)`` say what it says with `torch.optim`."""
+        return (cls is GradQuorumAdam and issubclass(other, torch.optim.Adam)) or NotImplemented
+
+
+class GradQuorumAdamW(DenseAdam, torch.optim.AdamW, ABC):  # type: ignore[misc]
+    """`torch.optim.AdamW` in one pass. See `Adam`."""
+
+    @classmethod
+    def __subclasshook__(cls, other: type) -> Any:
+        return (cls is GradQuorumAdamW and issubclass(other, torch.optim.AdamW)) or NotImplemented
+
+
+class GradQuorumSparseAdam(FusedOptimizer, torch.optim.SparseAdam):  # type: ignore[misc]
     """`torch.optim.SparseAdam`, which also steps by dense gradients, as `torch.optim.Adam` does.
 
     So one optimizer serves a whole model.
@@ -289,20 +140,23 @@ class SparseAdam(_FusedOptimizer, torch.optim.SparseAdam):  # type: ignore[misc]
         for group in self.param_groups:
             group.setdefault("weight_decay", self.defaults["weight_decay"])
 
+    def _skips_zero_rows(self, group: Group) -> bool:
+        return False
+
     def _made_state(self, parameter: Any) -> dict[str, Any]:
         state: dict[str, Any] = self.state[parameter]
         if not state:
             state.update(step=0, **{name: torch.zeros_like(parameter) for name in self._rule.state_names})
         return state
 
-    def _begin_step(self, group: _Group, parameter: Any) -> RowUpdate:
+    def _begin_step(self, group: Group, parameter: Any) -> RowUpdate:
         state = self._made_state(parameter)
         state["step"] += 1
         settings = float(group["lr"]), group["betas"], group["eps"], group["weight_decay"]
         return optimizers.adam_update(*settings, int(state["step"]), dense=not parameter.grad.is_sparse)
 
     @torch.no_grad()
-    def _step_unfused(self, groups: Sequence[_Group]) -> None:
+    def _step_unfused(self, groups: Sequence[Group]) -> None:
         for group in groups:
             for parameter in group["params"]:
                 _decay(group, parameter)
@@ -311,7 +165,7 @@ class SparseAdam(_FusedOptimizer, torch.optim.SparseAdam):  # type: ignore[misc]
                 else:
                     self._step_dense(group, parameter)
 
-    def _step_dense(self, group: _Group, parameter: Any) -> None:
+    def _step_dense(self, group: Group, parameter: Any) -> None:
         state, (beta1, beta2) = self._made_state(parameter), group["betas"]
         tensors = [parameter], [parameter.grad], [state["exp_avg"]], [state["exp_avg_sq"]]
         settings = {name: group[name] for name in ("lr", "eps", "maximize")}
@@ -320,7 +174,7 @@ class SparseAdam(_FusedOptimizer, torch.optim.SparseAdam):  # type: ignore[misc]
         state["step"] += 1
 
 
-class RowWiseAdagrad(_FusedOptimizer, torch.optim.Optimizer):  # type: ignore[misc]
+class RowWiseAdagrad(FusedOptimizer, torch.optim.Optimizer):  # type: ignore[misc]
     """Adagrad with one number of state for each row: ``s += mean(g ** 2)``, then ``w -= lr * g / (sqrt(s) + eps)``.
 
     Rows are the first dim of a parameter; in a vector each number is a row. The state of a float16 or bfloat16
@@ -351,7 +205,12 @@ class RowWiseAdagrad(_FusedOptimizer, torch.optim.Optimizer):  # type: ignore[mi
     def _state_shape(self, parameter: Any) -> Any:
         return parameter.shape[:1]
 
-    def _begin_step(self, group: _Group, parameter: Any) -> RowUpdate:
+    def _restore_state(self, parameter: torch.Tensor, saved: dict[str, Any]) -> None:
+        super()._restore_state(parameter, saved)
+        if saved.get("sum") is not None:
+            self.state[parameter]["sum"] = saved["sum"].to(parameter.device, _wide_dtype(parameter))
+
+    def _begin_step(self, group: Group, parameter: Any) -> RowUpdate:
         state = self.state[parameter]
         if not state:
             state["sum"] = parameter.new_zeros(self._state_shape(parameter))
@@ -360,7 +219,7 @@ class RowWiseAdagrad(_FusedOptimizer, torch.optim.Optimizer):  # type: ignore[mi
         return RowUpdate("rowwise_adagrad", lr, group["eps"], 1 - lr * group["weight_decay"])
 
     @torch.no_grad()
-    def _step_unfused(self, groups: Sequence[_Group]) -> None:
+    def _step_unfused(self, groups: Sequence[Group]) -> None:
         """Step by PyTorch's operations: it has no such optimizer."""
         for parameter in (parameter for group in groups for parameter in group["params"]):
             if parameter.is_complex() or (parameter.grad.is_sparse and parameter.grad.sparse_dim() != 1):
@@ -393,7 +252,7 @@ def _touched(grad: Any) -> tuple[Any, Any]:
     return tuple(grad.indices()), grad.values()
 
 
-def _decay(group: _Group, parameter: Any) -> None:
+def _decay(group: Group, parameter: Any) -> None:
     """Apply decoupled weight decay to the rows that a parameter's gradient touches."""
     if group["weight_decay"]:
         parameter[_touched(parameter.grad)[0]] *= 1 - float(group["lr"]) * group["weight_decay"]
@@ -414,15 +273,14 @@ def _add_pytorchs_names() -> None:
             sys.modules[alias] = module
 
 
-def _set_distinct_paths() -> None:
-    """End each import path unlike PyTorch's: LightningCLI refuses ``--optimizer SGD`` if two subclasses' end alike.
-
-    New pickles have these paths. `__name__`, which programs log and branch on, stays PyTorch's.
-    """
-    for kind in (SGD, Adagrad, SparseAdam):
-        kind.__qualname__ = f"GradQuorum{kind.__name__}"
-        globals()[kind.__qualname__] = kind
-
+# The classes are defined under other names than PyTorch's, because LightningCLI refuses ``--optimizer SGD`` if the
+# import paths of two subclasses end alike. Their `__name__`, which programs log and branch on, is PyTorch's.
+SGD = GradQuorumSGD
+Adagrad = GradQuorumAdagrad
+Adam = GradQuorumAdam
+AdamW = GradQuorumAdamW
+SparseAdam = GradQuorumSparseAdam
+for _name in __all__:
+    globals()[_name].__name__ = _name
 
 _add_pytorchs_names()
-_set_distinct_paths()

@@ -2,73 +2,118 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from torch import Tensor
 
 from gradquorum.core.engine import get_engine
+from gradquorum.core.engine.dense_adam import Floats
 from gradquorum.core.engine.row_updates import RowUpdate
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables.keyed import KeyedTable
+from gradquorum.torch.bags import merged
 from gradquorum.torch.tensors import COVERED_DTYPES, DTYPES
-from gradquorum.torch.weights.gradients import KeyedGradient
+from gradquorum.torch.weights.gradients import KeyedGradient, TableGradient, has_rows
+from gradquorum.torch.weights.keyed import KeyedWeight
+from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 _PLAIN = (torch.Tensor, torch.nn.Parameter)
 
 
-def is_covered(parameter: Any, state: Iterable[Any]) -> bool:
+def is_covered(parameter: Tensor, state: Iterable[Tensor]) -> bool:
     """Tell whether the kernels can step a parameter by its `.grad`, given the tensors of its state."""
-    dtype, grad = parameter.dtype, parameter.grad
-    if dtype not in COVERED_DTYPES or not parameter.numel():
+    memory = _memory_of(parameter)
+    dtype = memory.dtype
+    if dtype not in COVERED_DTYPES or not memory.numel():
         return False
-    if not all(
-        _is_plain(one, dtype) and one.layout is torch.strided and one.is_contiguous() for one in (parameter, *state)
-    ):
-        return False
-    return _is_plain(grad, dtype) and (grad.layout is torch.strided or (grad.is_sparse and grad.sparse_dim() == 1))
+    for one in memory, *state:
+        if not (_is_plain(one, dtype) and one.layout is torch.strided and one.is_contiguous()):
+            return False
+    return is_covered_gradient(parameter.grad, memory)
 
 
-def _is_plain(tensor: Any, dtype: Any) -> bool:
+def is_covered_gradient(grad: Tensor | None, memory: Tensor) -> bool:
+    """Tell whether the kernels can step a covered tensor by this gradient."""
+    if grad is None or grad.shape != memory.shape:
+        return False
+    if type(grad) is TableGradient:
+        return grad.dtype is memory.dtype
+    return _is_plain(grad, memory.dtype) and (
+        grad.layout is torch.strided or (grad.is_sparse and grad.sparse_dim() == 1)
+    )
+
+
+def _is_plain(tensor: Tensor, dtype: torch.dtype) -> bool:
     """Tell whether a tensor is no more than numbers of that dtype in this machine's memory."""
     return type(tensor) in _PLAIN and tensor.is_cpu and tensor.dtype is dtype and not tensor.is_neg()
+
+
+def _memory_of(parameter: Tensor) -> Tensor:
+    if type(parameter) is SparsifiedWeight:
+        return parameter.memory()
+    return parameter
+
+
+def gradient_of(
+    parameter: Tensor, *, negate: bool, as_rows: bool = True, merges: bool = False
+) -> tuple[NDArray[np.int64] | None, Floats]:
+    """Return the ids of a covered `.grad`, or None if it is dense, and its values as a matrix.
+
+    Args:
+        parameter: has the gradient.
+        negate: whether to return the negative of the values.
+        as_rows: whether the gradient of a sparsified table may leave out its rows of zeros.
+        merges: whether the ids must ascend without repeats.
+
+    Raises:
+        InvalidArgumentError: the gradient has an id outside the parameter. PyTorch checks that only on request.
+    """
+    grad = parameter.grad
+    assert grad is not None
+    if as_rows and has_rows(grad):
+        return grad.ids, as_matrix(-grad.rows if negate else grad.rows.contiguous())
+    ids = None
+    if grad.is_sparse:
+        ids = np.ascontiguousarray(grad._indices().numpy()[0])
+        if len(ids) and not 0 <= ids.min() <= ids.max() < len(grad):
+            raise InvalidArgumentError(
+                f"step: expected the ids of a gradient to be from 0 to {len(grad) - 1}, the rows of its parameter "
+                f"of shape {list(grad.shape)}, got {ids.min()} to {ids.max()}. Nothing has changed"
+            )
+        grad = grad._values()
+        if merges and (ids[1:] <= ids[:-1]).any():
+            ids, grad = merged(ids, grad.reshape(len(ids), -1))
+    if negate:
+        grad = -grad
+    else:
+        memory = _memory_of(parameter)
+        if -grad.nbytes < grad.data_ptr() - memory.data_ptr() < memory.nbytes:  # The kernels' arrays must not overlap.
+            grad = grad.clone()
+    return ids, as_matrix(grad.contiguous())
 
 
 class FusedStep(NamedTuple):
     """A covered parameter and its gradient as matrices on their own memory, checked, and ready to be stepped."""
 
-    parameter: Any
+    parameter: Tensor
     table: NDArray[Any]
     indices: NDArray[np.int64] | None
     """None for a dense gradient."""
     values: NDArray[Any]
 
     @classmethod
-    def of(cls, parameter: Any, *, negate: bool) -> FusedStep:
-        """Prepare the step of a parameter by its `.grad`, or by the negative of that.
+    def of(cls, parameter: Tensor, *, negate: bool, as_rows: bool = False) -> FusedStep:
+        """Prepare the step of a parameter. Arguments and errors are those of `gradient_of`."""
+        return cls(parameter, as_matrix(parameter), *gradient_of(parameter, negate=negate, as_rows=as_rows))
 
-        Raises:
-            InvalidArgumentError: the gradient has an id outside the parameter. PyTorch checks that only on request.
-        """
-        grad, table = parameter.grad, _as_matrix(parameter)
-        indices = None
-        if grad.is_sparse:
-            indices, grad = np.ascontiguousarray(grad._indices().numpy()[0]), grad._values()
-            if len(indices) and not 0 <= indices.min() <= indices.max() < len(table):
-                raise InvalidArgumentError(
-                    f"step: expected the ids of a gradient to be from 0 to {len(table) - 1}, the rows of its parameter "
-                    f"of shape {list(parameter.shape)}, got {indices.min()} to {indices.max()}. Nothing has changed"
-                )
-        values = grad.detach().numpy()
-        if negate or np.may_share_memory(values, table):
-            values = -values if negate else values.copy()
-        return cls(parameter, table, indices, np.ascontiguousarray(values).reshape(-1, table.shape[1]))
-
-    def run(self, update: RowUpdate, state: Sequence[Any]) -> None:
+    def run(self, update: RowUpdate, state: Sequence[Tensor]) -> None:
         """Step the parameter and its state in place, on as many threads as PyTorch may use."""
-        arrays = tuple(map(_as_matrix, state))
+        arrays = tuple(map(as_matrix, state))
         torch.autograd.graph.increment_version(self.parameter)  # so that autograd refuses a graph that saved it
         get_engine().update_rows(update, self.table, arrays, self.indices, self.values, torch.get_num_threads())
 
@@ -76,13 +121,13 @@ class FusedStep(NamedTuple):
 class KeyedStep(NamedTuple):
     """A keyed table and its gradient. The table has the memory for it, and holds the optimizer's state."""
 
-    parameter: Any
+    parameter: Tensor
     table: KeyedTable
     indices: NDArray[np.int64]
     values: NDArray[Any]
 
     @classmethod
-    def of(cls, parameter: Any, *, negate: bool) -> KeyedStep:
+    def of(cls, parameter: KeyedWeight, *, negate: bool) -> KeyedStep:
         """Prepare the step of a `KeyedWeight` like that of any other parameter.
 
         Raises:
@@ -98,12 +143,14 @@ class KeyedStep(NamedTuple):
         table.reserve(len(values))
         return cls(parameter, table, grad.ids, -values if negate else values)
 
-    def run(self, update: RowUpdate, state: Sequence[Any]) -> None:
+    def run(self, update: RowUpdate, state: Sequence[Tensor]) -> None:
         """Step the table."""
         self.table.update(update, self.indices, self.values, torch.get_num_threads())
 
 
-def _as_matrix(tensor: Any) -> NDArray[Any]:
-    """Return a contiguous tensor as `[rows, width]`. In a vector each number is a row."""
-    array: NDArray[Any] = tensor.detach().numpy()
-    return array.reshape(len(array) if array.ndim else 1, -1)
+def as_matrix(tensor: Tensor) -> Floats:
+    """Return the memory of a contiguous tensor as `[rows, width]`. In a vector each number is a row."""
+    array: Floats = tensor.numpy(force=True)
+    if array.ndim == 2:
+        return array
+    return array.reshape(-1, math.prod(array.shape[1:]))

@@ -15,6 +15,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from gradquorum.torch.pool.state import MAKE_IT_SEEN, Change, Key, ModelState
 from gradquorum.torch.pool.totals import Growth, is_metric
+from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 _LARGE_TABLE = 1 << 20
 """Warn if an embedding with at least this many elements gets a dense gradient."""
@@ -65,9 +66,10 @@ class Advisor:
             if type(gradient) is torch.Tensor and not gradient.is_sparse and gradient.numel() >= _LARGE_TABLE:
                 module = self._model.get_submodule(name.rpartition(".")[0])
                 if isinstance(module, torch.nn.Embedding | torch.nn.EmbeddingBag):
-                    remedy = (
-                        "penalise or score only the rows of the batch" if module.sparse else "make it with sparse=True"
-                    )
+                    weight = parameters[name]
+                    remedy = "make it with sparse=True, or on one machine call gq.torch.sparsify(model)"
+                    if module.sparse or (type(weight) is SparsifiedWeight and weight.policy.sharing):
+                        remedy = "penalise or score only the rows of the batch"
                     self._advise(
                         f"{name} gets a dense gradient, so each batch costs as much as the whole table: {remedy}"
                     )

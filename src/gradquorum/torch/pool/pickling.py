@@ -13,6 +13,7 @@ from torch.nn.utils.parametrize import is_parametrized
 from gradquorum.torch import _compat
 from gradquorum.torch.pool.captures import ForeignTensorError
 from gradquorum.torch.pool.compiled import load_script, reduce_compiled
+from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 
 def by_value(thing: Any) -> Any:
@@ -110,6 +111,8 @@ def as_variable(thing: object) -> Any:
 
 def reduce_parameter(parameter: torch.Tensor) -> tuple[Any, ...]:
     """Send a parameter with its class and attributes, but without its hooks and its `.grad`."""
+    if type(parameter) is SparsifiedWeight:  # A placement that lets rows wait has reduced it itself.
+        parameter = parameter.as_plain("a pool on Ray")
     arguments = type(parameter), parameter.detach().as_subclass(torch.Tensor), parameter.requires_grad
     return _parameter, arguments, vars(parameter) or None, None, None, set_attributes
 

@@ -17,6 +17,7 @@ from gradquorum.torch.pool.chief import Backward, BackwardStep, parts_of
 from gradquorum.torch.pool.local.placement import SharedPlacement
 from gradquorum.torch.pool.placement import AbstractPlacement
 from gradquorum.torch.pool.ray.placement import RayPlacement
+from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 
 class WorkerPool(AbstractPool):
@@ -75,9 +76,12 @@ class WorkerPool(AbstractPool):
             if target is None
             else RayPlacement(parts_of(model).root, target, optimizer, seed)
         )
+        modules = ["gradquorum.torch.pool.worker"]
+        if target is None and any(type(one) is SparsifiedWeight for one in model.parameters()):
+            modules.append("gradquorum.torch.optim")  # It imports PyTorch's compiler, which each worker would need.
         with contextlib.ExitStack() as undo:
             undo.callback(self._placement.close)
-            self._chief.start(["gradquorum.torch.pool.worker"], target is not None, worker_options)
+            self._chief.start(modules, target is not None, worker_options)
             undo.callback(self._chief.close)
             self._placement.prepare(parts_of(model).parameters)
             undo.pop_all()

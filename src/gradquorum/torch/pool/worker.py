@@ -181,8 +181,9 @@ class Job(AbstractJob):
                 nodes += [following for following, _ in node.next_functions]
 
 
-def _address(parameter: Any) -> int:
-    return int(parameter.data_ptr()) if parameter.layout is torch.strided and parameter.numel() else 0
+def _address(parameter: torch.Tensor) -> int:
+    with _compat.unguarded():  # Asking for the address is no use of a sparsified table.
+        return parameter.data_ptr() if parameter.layout is torch.strided and parameter.numel() else 0
 
 
 def _without_graph(change: Change) -> Change:

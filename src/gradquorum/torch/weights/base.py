@@ -5,13 +5,15 @@ from __future__ import annotations
 import copy
 import functools
 from collections.abc import Callable, Iterable
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
 import torch
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch._compat import unguarded
+
+T = TypeVar("T")
 
 NEED_NO_NUMBERS = frozenset(
     {"size", "dim", "ndimension", "numel", "nelement", "element_size", "__len__", "__dir__", "get_device"}
@@ -21,6 +23,8 @@ NEED_NO_NUMBERS = frozenset(
     | {"empty_like", "zeros_like", "ones_like", "full_like", "rand_like", "randn_like", "result_type", "attribute"}
 )
 """Names, as `name_of` gives them."""
+READ_MEMORY = frozenset({"numpy", "tolist", "__array__", "__dlpack__", "apply_", "map_"})
+"""The methods that work on a tensor's memory directly, and so refuse or miss a `__torch_dispatch__`."""
 _GRAD: Any = torch.Tensor.grad
 _VIEWS = frozenset({"data", "T", "mT", "H", "mH", "real", "imag"})
 
@@ -60,6 +64,17 @@ def find(kind: type, arguments: Iterable[Any]) -> list[Any]:
         elif isinstance(one, (list, tuple)):
             found += find(kind, one)
     return found
+
+
+def replaced(kind: type[T], replace: Callable[[T], object], thing: Any) -> Any:
+    """Return nested lists, tuples and dicts with each item of a type replaced."""
+    if kind in type(thing).__mro__:
+        return replace(thing)
+    if type(thing) in (list, tuple):
+        return type(thing)([replaced(kind, replace, one) for one in thing])
+    if type(thing) is dict:
+        return {key: replaced(kind, replace, one) for key, one in thing.items()}
+    return thing
 
 
 def lost_write(member: str) -> InvalidArgumentError:

@@ -1,53 +1,164 @@
-"""The `.grad` of a keyed table. A sparse tensor cannot be that: its indices are below a size, and never negative."""
+"""Gradients that hold only some rows, and yet are no sparse tensors: those of keyed and of sparsified tables."""
 
 from __future__ import annotations
 
-from typing import Any, Self
+import dataclasses
+from collections.abc import Callable, Sequence
+from typing import Any, Self, SupportsIndex, TypeGuard
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from torch import Tensor
 
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
+from gradquorum.torch.bags import merged
+from gradquorum.torch.tensors import COVERED_DTYPES
+from gradquorum.torch.weights.base import READ_MEMORY, find, name_of, replaced
 
 USE_OURS = "step a keyed table with SGD, Adagrad, RowWiseAdagrad or SparseAdam of gradquorum.torch.optim"
 
-_ROW_BY_ROW = frozenset({"detach", "alias", "clone", "_to_copy", "neg", "mul", "div", "clamp", "nan_to_num", "isnan"})
-_OF_ALL_ROWS = frozenset({"linalg_vector_norm", "norm", "any", "_is_any_true"})
+_ROW_BY_ROW = frozenset(
+    {
+        "clone",
+        "_to_copy",
+        "neg",
+        "abs",
+        "mul",
+        "div",
+        "pow",
+        "clamp",
+        "clamp_min",
+        "clamp_max",
+        "nan_to_num",
+        "isnan",
+        "isinf",
+    }
+)
+_OF_ALL_ROWS = frozenset({"linalg_vector_norm", "norm", "sum", "any", "_is_any_true"})
 
 
-class KeyedGradient(torch.Tensor):
-    """Ids with their rows, as a tensor of the weight's shape `[0, dim]`. It can be added, measured, scaled and zeroed.
-
-    Attributes:
-        ids: `[n]`, ascending and distinct. They are never written, so gradients may share them.
-        rows: a tensor `[n, dim]`.
-    """
+@dataclasses.dataclass
+class _Content:
+    """What a gradient shares with its ``.data`` and its ``detach()``."""
 
     ids: NDArray[np.int64]
-    rows: Any
+    rows: Tensor
+    dense: Tensor | None = None
+    """All numbers of a `TableGradient`, once something has needed them. It has no rows then."""
 
-    is_sparse, layout = True, torch.sparse_coo  # so that code in Python asks for its `_values`
+
+class RowGradient(Tensor):
+    """Base of the tensors that are ids with their rows. Adding, measuring, scaling and zeroing work on the rows."""
+
+    content: _Content
+
     __torch_function__ = _compat.no_torch_function
 
-    def __new__(cls, ids: NDArray[np.int64], rows: Any) -> Self:
-        """Take both without a copy."""
-        self: Self = _compat.make_wrapper_subclass(cls, (0, *rows.shape[1:]), dtype=rows.dtype, device=rows.device)
-        self.ids, self.rows = ids, rows
+    @classmethod
+    def _holding(cls, content: _Content, shape: Sequence[int]) -> Self:
+        self = _compat.make_wrapper_subclass(cls, shape, dtype=content.rows.dtype, device=content.rows.device)
+        self.content = content
         return self
+
+    @property
+    def ids(self) -> NDArray[np.int64]:
+        """`[n]`, ascending and distinct. They are never written, so gradients may share them."""
+        return self.content.ids
+
+    @property
+    def rows(self) -> Tensor:
+        """`[n, dim]`."""
+        return self.content.rows
+
+    @rows.setter
+    def rows(self, rows: Tensor) -> None:
+        self.content.rows = rows
+
+    def _ignores_other_rows(self, operator: Any, others: list[Any], kwargs: dict[str, Any]) -> bool:
+        """Tell whether an operation on only the rows that it has gives the right result."""
+        return True
+
+    @classmethod
+    def _otherwise(cls, operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        """Answer an operation that cannot be done on the rows."""
+        raise NotImplementedError
+
+    @classmethod
+    def __torch_dispatch__(
+        cls, operator: Any, types: Sequence[type], args: Sequence[Any] = (), kwargs: Any = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        if args and type(args[0]) is cls and "out" not in kwargs:
+            result = cls._on_rows(args[0], operator, list(args[1:]), kwargs)
+            if result is not NotImplemented:
+                return result
+        return cls._otherwise(operator, args, kwargs)
+
+    def _on_rows(self, operator: Any, others: list[Any], kwargs: dict[str, Any]) -> Any:
+        name = name_of(operator)
+        kind = name.removesuffix("_")
+        if name in ("detach", "alias"):
+            with torch.inference_mode(self.is_inference()):
+                return self._holding(self.content, self.shape)
+        tensors = [one for one in others if isinstance(one, Tensor) and one.ndim]
+        if any(type(one) is not type(self) for one in tensors):
+            return NotImplemented
+        if not self._ignores_other_rows(operator, others, kwargs):
+            return NotImplemented
+        if kind == "add" and tensors:
+            ids, rows = _sum(self, others[0], **kwargs)
+        elif kind == "copy" and tensors:  # With `new_empty_strided`, this is how autograd clones.
+            ids, rows = others[0].ids, others[0].rows.clone()
+        elif kind in ("zero", "new_empty_strided"):
+            ids, rows = self.ids[:0], self.rows[:0]
+        elif kind in _ROW_BY_ROW and not tensors:
+            ids, rows = self.ids, operator(self.rows, *others, **kwargs)
+        elif kind in _OF_ALL_ROWS:
+            return operator(self.rows if len(self.ids) else self.rows.new_zeros(1, 1), *others, **kwargs)
+        else:
+            return NotImplemented
+        if kind == name:
+            return self._holding(_Content(ids, rows), self.shape)
+        self.content.ids, self.content.rows = ids, rows
+        return self
+
+
+def _sum(first: RowGradient, second: RowGradient, alpha: float = 1) -> tuple[NDArray[np.int64], Tensor]:
+    added = second.rows
+    if alpha != 1:
+        added = added * alpha
+    ids, rows = np.concatenate([first.ids, second.ids]), torch.cat([first.rows.to(added), added])
+    if rows.dtype not in COVERED_DTYPES:
+        rows = rows.float()
+    ids, rows = merged(ids, rows)
+    return ids, rows.to(added)
+
+
+class KeyedGradient(RowGradient):
+    """The `.grad` of a keyed table, with the weight's shape `[0, dim]`.
+
+    A sparse tensor cannot be that: its indices are below a size, and never negative.
+    """
+
+    is_sparse, layout = True, torch.sparse_coo  # Code in Python then asks for its `_values`.
+
+    def __new__(cls, ids: NDArray[np.int64], rows: Tensor) -> Self:
+        """Take both without a copy."""
+        return cls._holding(_Content(ids, rows), (0, *rows.shape[1:]))
 
     def coalesce(self) -> Self:
         """Return it: it has no repeats."""
         return self
 
-    def values(self) -> Any:
+    def values(self) -> Tensor:
         """Return its rows, as a sparse tensor does."""
         return self.rows
 
     _values = values
 
-    def norm(self, p: Any = 2.0) -> Any:
+    def norm(self, p: float | str = 2.0) -> Any:
         """Return the norm of order `p` of all its numbers."""
         return torch.linalg.vector_norm(self, 2.0 if p == "fro" else float(p))
 
@@ -55,50 +166,126 @@ class KeyedGradient(torch.Tensor):
         return len(self.ids)
 
     @classmethod
-    def __torch_dispatch__(cls, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        (self, *others), kwargs, name = args, kwargs or {}, operator.overloadpacket.__name__
-        kind, tensors = name.removesuffix("_"), [one for one in others if isinstance(one, torch.Tensor) and one.ndim]
-        if type(self) is not cls or not all(type(one) is cls for one in tensors):
-            raise _refusal(name)
-        if kind == "add" and tensors:
-            parts = _sum(self, others[0], **kwargs)
-        elif kind == "copy":  # with `new_empty_strided`, this is how autograd clones
-            parts = others[0].ids, others[0].rows.clone()
-        elif kind in ("zero", "new_empty_strided"):
-            parts = self.ids[:0], self.rows[:0]
-        elif kind in _ROW_BY_ROW and not tensors:
-            parts = self.ids, operator(self.rows, *others, **kwargs)
-        elif kind in _OF_ALL_ROWS:
-            return operator(self.rows if len(self.ids) else self.rows.new_zeros(1, 1), *others, **kwargs)
-        else:
-            raise _refusal(name)
-        if kind == name:
-            return cls(*parts)
-        self.ids, self.rows = parts
-        return self
+    def _otherwise(cls, operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        raise InvalidArgumentError(
+            f"{name_of(operator)}: expected an ordinary tensor, got a keyed table's gradient; read its .ids and .rows, "
+            f"and {USE_OURS}"
+        )
 
-    def __reduce_ex__(self, protocol: Any) -> tuple[object, ...]:
+    def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[object, ...]:
         return KeyedGradient, (self.ids, self.rows)
 
     def __repr__(self) -> str:
         return f"<gradient of a keyed table: {len(self.ids)} ids>"
 
 
-def _sum(first: KeyedGradient, second: KeyedGradient, alpha: Any = 1) -> tuple[NDArray[np.int64], Any]:
-    both = np.sort(np.concatenate([first.ids, second.ids]), kind="stable")  # which merges two runs in one pass
-    ids = np.concatenate([both[:1], both[1:][both[1:] != both[:-1]]])
-    rows = second.rows.new_zeros((len(ids), *second.rows.shape[1:]))
-    for one, factor in (first, 1), (second, alpha):
-        rows.index_add_(0, torch.from_numpy(ids.searchsorted(one.ids)).to(rows.device), one.rows.to(rows), alpha=factor)
-    return ids, rows
+class TableGradient(RowGradient):
+    """The `.grad` of a sparsified table. It is a dense tensor to everyone, and becomes one when it has to."""
+
+    @classmethod
+    def of(cls, ids: NDArray[np.int64], rows: Tensor, shape: Sequence[int]) -> Self:
+        """Return the gradient that is zero except in these rows, which become its own."""
+        return cls._holding(_Content(ids, rows), shape)
+
+    def dense(self) -> Tensor:
+        """Return a plain tensor on all its numbers. They stay there, so that writes to that tensor count."""
+        content = self.content
+        if content.dense is None:
+            with torch.inference_mode(False):
+                content.dense = self.rows.new_zeros(self.shape).index_copy_(0, torch.from_numpy(self.ids), self.rows)
+            content.ids, content.rows = self.ids[:0], self.rows[:0].clone()
+        return content.dense.detach()
+
+    @property
+    def data(self) -> Tensor:
+        """Its values without a graph."""
+        return self.detach()
+
+    @data.setter
+    def data(self, data: Tensor) -> None:
+        if has_rows(data) and (data.shape, data.dtype) == (self.shape, self.dtype):
+            self.content = data.content
+            return
+        dense = data.dense() if type(data) is TableGradient else data.detach()
+        self.content = _Content(self.ids[:0], dense.new_empty((0, *dense.shape[1:])), dense)
+        self.expose_memory()
+
+    def expose_memory(self) -> None:
+        """Become dense also for the code of PyTorch that takes a tensor's storage without asking its class."""
+        _DATA.__set__(self, self.dense())
+
+    def _ignores_other_rows(self, operator: Any, others: list[Any], kwargs: dict[str, Any]) -> bool:
+        kind, content = name_of(operator).removesuffix("_"), self.content
+        if kind == "zero" and content.dense is not None and _compat.num_users(content.dense) == 1:
+            content.dense = None
+        for one in find(TableGradient, [self, *others]):
+            if not has_rows(one) or one.shape != self.shape or one.dtype is not self.dtype:
+                return False
+        if kind == "new_empty_strided":
+            return tuple(others[0]) == self.shape and kwargs.get("dtype", self.dtype) is self.dtype
+        if kind in ("linalg_vector_norm", "norm"):  # The arguments are the order and the dims.
+            order = others[0] if others else None
+            return (order is None or order >= 0) and (len(others) < 2 or not others[1])
+        if kind in _OF_ALL_ROWS:
+            return not others
+        if kind in _ROW_BY_ROW:  # Zeros must stay zeros, which a factor of NaN would not let them.
+            is_unary = kind != "_to_copy" and not find(TableGradient, others)
+            return is_unary and not operator(self.rows.new_zeros(1, 1), *others, **kwargs)
+        return bool(kwargs.get("alpha", 1) * 0 == 0)
+
+    @classmethod
+    def _otherwise(cls, operator: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        name = name_of(operator)
+        if name in ("add", "add_") and not kwargs and len(args) == 2:
+            total, grad = args
+            if name == "add" and has_rows(total):
+                total, grad = grad, total
+            if has_rows(grad) and _is_dense_like(total, grad):
+                add = total.index_add if name == "add" else total.index_add_
+                return add(0, torch.from_numpy(grad.ids), grad.rows)
+        if name == "_amp_foreach_non_finite_check_and_unscale_" and args[2].isfinite():
+            return operator(*replaced(cls, lambda one: one.rows if has_rows(one) else one.dense(), args))
+        if name in _ONE_BY_ONE and not kwargs and not any(isinstance(one, list) for one in args[1:]):
+            results = [_ONE_BY_ONE[name](one, *args[1:]) for one in args[0]]
+            return None if name.endswith("_") else results
+        if torch.Tag.inplace_view in operator.tags and type(args[0]) is cls:  # It changes the shape, or the memory.
+            args[0].data = operator(*replaced(cls, cls.dense, args), **kwargs)
+            return args[0]
+        args, kwargs = replaced(cls, cls.dense, (args, kwargs))
+        return operator(*args, **kwargs)
+
+    def __deepcopy__(self, memo: dict[int, object]) -> Tensor:
+        return self.dense().clone()
 
 
-def _refusal(name: str) -> InvalidArgumentError:
-    return InvalidArgumentError(
-        f"{name}: expected an ordinary tensor, got a keyed table's gradient; read its .ids and .rows, and {USE_OURS}"
-    )
+_DATA: Any = Tensor.data
+_ONE_BY_ONE: dict[str, Callable[..., Tensor]] = {
+    "_foreach_norm": lambda one, order=2, dtype=None: torch.linalg.vector_norm(one, order, dtype=dtype),
+    **{f"_foreach_{name}": getattr(Tensor, name) for name in ("mul_", "div_", "zero_", "clamp_min_", "clamp_max_")},
+}
+"""What clipping and `zero_grad` call with ``foreach=True``, and the same for one tensor."""
+
+
+def _is_dense_like(thing: object, grad: Tensor) -> bool:
+    return type(thing) is Tensor and (thing.layout, thing.shape, thing.dtype) == (grad.layout, grad.shape, grad.dtype)
+
+
+def _on_dense(name: str) -> Callable[..., object]:
+    return lambda self, *args, **kwargs: getattr(self.dense(), name)(*args, **kwargs)
+
+
+# These methods do not go through the dispatcher.
+for _name in READ_MEMORY | {"data_ptr", "untyped_storage", "share_memory_", "__reduce_ex__", "__repr__"}:
+    setattr(TableGradient, _name, _on_dense(_name))
+
+
+def has_rows(grad: object) -> TypeGuard[TableGradient]:
+    """Tell whether this is a `TableGradient` that has not become dense."""
+    return type(grad) is TableGradient and grad.content.dense is None
 
 
 def as_slices(grad: Any) -> Any:
-    """Return a keyed gradient as the pair that a round takes, and any other as it is."""
-    return (grad.ids, grad.rows) if type(grad) is KeyedGradient else grad
+    """Return a gradient of rows as the pair that a round takes, and any other as it is."""
+    if type(grad) is KeyedGradient or has_rows(grad):
+        return grad.ids, grad.rows
+    return grad

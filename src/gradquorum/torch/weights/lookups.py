@@ -9,6 +9,7 @@ import torch
 from numpy.typing import NDArray
 from torch.nn.functional import embedding_bag
 
+from gradquorum.core.engine.records import IdGroups
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arrays import as_index_vector
 from gradquorum.torch.bags import Bags, sum_bags
@@ -35,7 +36,7 @@ def embed_bags(
 ) -> Any:
     """Do what `EmbeddingBag` does."""
     given = weight.check_ids(input)
-    bounds = _check_bounds(weight.member, given, offsets, include_last_offset)
+    bounds = check_bounds(weight.member, given, offsets, include_last_offset)
     if factors is not None:
         if mode != "sum" or factors.shape != given.shape:
             raise InvalidArgumentError(
@@ -44,6 +45,18 @@ def embed_bags(
             )
         factors = factors.reshape(-1).cpu()
     groups, rows = weight.look_up(given, padding_idx, draws_missing=is_training)
+    return pool_rows(rows, groups, bounds, factors, mode, padding_idx).to(weight.device, weight.dtype)
+
+
+def pool_rows(
+    rows: torch.Tensor,
+    groups: IdGroups,
+    bounds: NDArray[np.int64],
+    factors: torch.Tensor | None,
+    mode: str,
+    padding_idx: int | None,
+) -> torch.Tensor:
+    """Return one row for each bag, given the rows of the distinct ids."""
     padding = groups.place_of(padding_idx)
     if mode == "max" or (factors is not None and factors.requires_grad):  # no product with a constant matrix
         places, starts = torch.from_numpy(groups.places), torch.from_numpy(bounds[:-1])
@@ -54,10 +67,10 @@ def embed_bags(
         pooled = sum_bags(rows, kept, bags.transposed(groups))
         if mode == "mean":
             pooled = pooled / kept.divisors(pooled)
-    return pooled.to(weight.device, weight.dtype)
+    return pooled
 
 
-def _check_bounds(member: str, given: NDArray[np.int64], offsets: Any, include_last_offset: bool) -> NDArray[np.int64]:
+def check_bounds(member: str, given: NDArray[np.int64], offsets: Any, include_last_offset: bool) -> NDArray[np.int64]:
     """Return where each bag begins among the flattened ids, and where the last one ends."""
     if given.ndim == 2 and offsets is None:
         return np.arange(len(given) + 1) * int(given.shape[1])

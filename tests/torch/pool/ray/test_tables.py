@@ -456,3 +456,16 @@ def test_load_in_the_loop_drops_the_pending_gradient(tmp_path):
                 pool.parameters.load(tmp_path)
             optimizer.step()
     assert model.weight.ravel().tolist() == [0, 0, 0, -1]
+
+
+def test_sparsified_model_trains_as_a_plain_one_and_stays_sparsified(no_table_is_small):
+    results = []
+    for model in Model(), gqt.sparsify(Model()):
+        kinds = [type(one) for one in model.parameters()]
+        optimizers = [gqt.optim.Adagrad(model.tables(), 0.1), gqt.optim.AdamW(model.others(), 0.1)]
+        with on_ray(model, optimizers) as pool:
+            for _ in pool.backward(call, BATCHES):
+                step_all(optimizers)
+        assert [type(one) for one in model.parameters()] == kinds
+        results.append((model(BATCHES[0]), model.state_dict()))
+    torch.testing.assert_close(*results, rtol=1e-12, atol=0)

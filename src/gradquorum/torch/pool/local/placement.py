@@ -15,17 +15,24 @@ from gradquorum.api.server import Server, private_server
 from gradquorum.core.errors import GradQuorumError, InvalidArgumentError
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
 from gradquorum.pool.group_pool import drop_round, offer
-from gradquorum.pool.worker import Task
+from gradquorum.pool.pickling import decode
+from gradquorum.pool.worker import Parcel, Task
 from gradquorum.torch.gradients import take_grad
 from gradquorum.torch.modules import sparse_spec, sparse_tables
 from gradquorum.torch.pool.local.memory import Address, geometry_of, noting_writes, shared_tensor
 from gradquorum.torch.pool.local.storages import SharedStorages
+from gradquorum.torch.pool.local.waiting import ChiefsRows, Places, SharedWaiting, workers_weight
+from gradquorum.torch.pool.pickling import set_attributes
 from gradquorum.torch.pool.placement import AbstractLink, AbstractPlacement, write_error
-from gradquorum.torch.weights.gradients import KeyedGradient, as_slices
+from gradquorum.torch.weights import row_lookups
+from gradquorum.torch.weights.gradients import KeyedGradient, TableGradient, as_slices, has_rows
 from gradquorum.torch.weights.keyed import KeyedWeight
+from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 _MEMBER_BYTES = 1 << 17
 """A smaller dense gradient is cheaper to send in the worker's answer."""
+_ROWS = ", rows"
+"""Ends the name of the member for a `TableGradient`. The same table may get a dense gradient from another batch."""
 
 
 class SharedPlacement(AbstractPlacement):
@@ -37,6 +44,7 @@ class SharedPlacement(AbstractPlacement):
     def __init__(self, model: torch.nn.Module, num_slots: int) -> None:
         self._model, self._num_slots, self._parameters = model, num_slots, dict[str, Any]()
         self._storages = SharedStorages(functools.partial(_views_in, model))
+        self._waiting = SharedWaiting(self._storages)
         self._server: Server | None = None
         self._group: AccumulatorGroup | None = None
 
@@ -48,9 +56,10 @@ class SharedPlacement(AbstractPlacement):
                     f"{parameter.device}; call model.cpu(). Tables on meta need a target on Ray"
                 )
         self._parameters = dict(parameters)
+        self._waiting.follow(parameters)
         self._storages.share(parameters)
         addresses = self._storages.addresses()
-        return tuple(
+        return tuple(self._waiting.weights), tuple(
             (one.own.table.handle, one.dtype) if type(one) is KeyedWeight else (addresses.get(name), geometry_of(one))
             for name, one in parameters.items()
         )
@@ -65,6 +74,9 @@ class SharedPlacement(AbstractPlacement):
                 members[name] = DenseSpec(
                     one.dtype, None, "SUM"
                 )  # with a shape, a take would make zeros if it had none
+        for name, one in self._waiting.weights.items():
+            if name in members and one.numel() >= row_lookups.SMALL_TABLE:
+                members[name + _ROWS] = sparse_spec(one, one.dtype, "SUM")
         if self._group is not None and self._group.members != members:
             self._group.close(for_all=True)
             self._group = None
@@ -80,6 +92,9 @@ class SharedPlacement(AbstractPlacement):
     def reduce(self, thing: Any) -> Any:
         if type(thing) is KeyedWeight and any(thing is one for one in self._parameters.values()):
             return thing.reduce_for_worker()
+        if type(thing) is SparsifiedWeight and thing.policy.sharing is self._waiting and thing.numel():
+            arguments = (self._storages.find(thing), *geometry_of(thing)), thing.requires_grad
+            return workers_weight, arguments, thing.users_attributes() or None, None, None, set_attributes
         if _is_view(thing) and (address := self._storages.find(thing)):
             return shared_tensor, (address, *geometry_of(thing))
         return NotImplemented
@@ -87,8 +102,23 @@ class SharedPlacement(AbstractPlacement):
     def begin(self) -> int:
         return 0 if self._group is None else self._group.global_step
 
+    def parcels(self) -> Mapping[Hashable, Parcel]:
+        if not self._waiting.weights:
+            return {}
+        return {"waiting": self._waiting.parcel()}
+
     def collect(self, notes: Sequence[Any]) -> Mapping[str, Any]:
-        return {} if self._group is None else take_grad(self._group, len(notes), timeout=0)
+        if self._group is None:
+            return {}
+        sums = take_grad(self._group, len(notes), timeout=0)
+        for uses in notes:
+            self._waiting.note_uses(uses)
+        for name in self._waiting.weights:
+            if (sparse := sums.pop(name + _ROWS, None)) is not None:
+                rows = TableGradient.of(sparse.indices().numpy()[0], sparse.values(), sparse.shape)
+                other = sums[name]
+                sums[name] = rows if other is None else rows + other
+        return sums
 
     def abort(self) -> None:
         if self._group is not None:
@@ -100,6 +130,7 @@ class SharedPlacement(AbstractPlacement):
     def close(self) -> None:
         if self._server is not None:
             self._server.close()
+        self._waiting.follow({})
         self._storages.close()
 
 
@@ -118,24 +149,41 @@ class _Link(AbstractLink):
     def __init__(self, group: AccumulatorGroup | None, names: dict[Address, str]) -> None:
         self._group, self._names = group, names
         self._is_sparse = {name: isinstance(spec, SparseSpec) for name, spec in group.members.items()} if group else {}
+        self._places: dict[str, Places] = {}
+        self._whole_uses: dict[str, str] = {}
+
+    def receive(self, key: str, content: bytes) -> None:
+        self._places = decode(content)
 
     @contextlib.contextmanager
-    def computing(self, parameters: Mapping[str, Any], trace_writes: bool) -> Iterator[None]:
-        if not trace_writes:
-            yield
-            return
-        with noting_writes(self._names) as written:
+    def computing(self, parameters: Mapping[str, torch.Tensor], trace_writes: bool) -> Iterator[None]:
+        written, tables = [], {}
+        with contextlib.ExitStack() as stack:
+            if trace_writes:
+                written = stack.enter_context(noting_writes(self._names))
+            for name, one in parameters.items():
+                if type(one) is SparsifiedWeight and isinstance(one.waiting, ChiefsRows):
+                    stack.enter_context(one.waiting.computing(name, one, self._places.get(name)))
+                    tables[name] = one.waiting
             yield
         if written:
             raise write_error(self._names[written[0]])
+        self._whole_uses = {name: one.whole_use for name, one in tables.items() if one.whole_use}
 
-    def offer(self, gradients: dict[str, Any], task: Task) -> None:
+    def offer(self, gradients: dict[str, Any], task: Task) -> dict[str, str]:
+        """Return the sparsified tables that the batch has used whole, each with that use."""
+        for name in [name for name, one in gradients.items() if type(one) is TableGradient]:
+            if has_rows(gradients[name]) and name + _ROWS in self._is_sparse:
+                gradients[name + _ROWS] = gradients.pop(name)
+            else:
+                gradients[name] = gradients[name].dense()
         if self._group is not None:
             fitting = [name for name, is_sparse in self._is_sparse.items() if _fits(gradients.get(name), is_sparse)]
             offer(self._group, {name: as_slices(gradients.pop(name)) for name in fitting}, task)
+        return self._whole_uses
 
 
 def _fits(gradient: Any, is_sparse: bool) -> bool:
-    if gradient is None or type(gradient) is KeyedGradient:
+    if gradient is None or type(gradient) in (KeyedGradient, TableGradient):
         return gradient is not None
     return bool(gradient.is_sparse and gradient.sparse_dim() == 1 if is_sparse else gradient.layout is torch.strided)

@@ -55,6 +55,8 @@ class SharedStorages:
         """Those of the tensors, by the address of their storage in this process."""
         self._homes: dict[Hashable, Region] = {}
         """The same, by name."""
+        self._adopted = weakref.WeakValueDictionary[int, Region]()
+        """The regions that `adopt` has filled, by the address of their storage."""
         self._segments = weakref.WeakSet[Segment]()
         """All that are alive, also those that only the user's old tensors keep."""
         _instances.add(self)
@@ -69,8 +71,18 @@ class SharedStorages:
         self._homes = {name: self._regions[_address(one)] for name, one in self._tensors.items()}
         if len(self._regions) > len(kept := set(self._homes.values())):
             self._regions = {address: region for address, region in self._regions.items() if region in kept}
-            for segment in set(self._segments) - {region.segment for region in kept}:
+            for segment in set(self._segments) - {region.segment for region in (*kept, *self._adopted.values())}:
                 segment.close_file()
+
+    def adopt(self, tensor: Tensor) -> Address:
+        """Share a storage for as long as it lives, without holding it. No other tensor may have it yet."""
+        region = self._adopted.get(_address(tensor))
+        if region is None:
+            num_bytes = tensor.untyped_storage().nbytes()
+            region = Region(self._segment_for(pages.whole_pages(num_bytes)), num_bytes)
+            _move([tensor], region.lend(), frees=_owns_memory(tensor) and _are_only_users([tensor]), is_shared=False)
+            self._adopted[_address(tensor)] = region
+        return region.address
 
     def addresses(self) -> dict[Any, Address]:
         """Return where workers find the storage of each tensor that has elements, by name."""
@@ -147,21 +159,23 @@ class SharedStorages:
 
 
 def _address(tensor: Tensor) -> int:
-    return tensor.untyped_storage().data_ptr()
+    with _compat.unguarded():  # Asking for the address is no use of a sparsified table.
+        return tensor.untyped_storage().data_ptr()
 
 
 def _owns_memory(tensor: Tensor) -> bool:
     """Tell whether PyTorch has allocated a tensor's memory, and it is not that of an array, a file or a device."""
-    storage = tensor.untyped_storage()
-    return storage.resizable() and not storage.is_shared() and not tensor.is_pinned()
+    try:
+        return not tensor.is_shared() and not tensor.is_pinned() and _compat.is_allocated_by_pytorch(tensor.detach())
+    except ImportError:
+        return False
 
 
 def _are_only_users(tensors: list[Tensor]) -> bool:
     """Tell whether nothing else can read the storage of these tensors. If PyTorch does not tell, something may."""
 
     def count_references(tensor: Tensor) -> int:
-        storage = tensor.untyped_storage()
-        return _compat.num_users(storage) + sys.getrefcount(storage)
+        return _compat.num_users(tensor) + sys.getrefcount(tensor.untyped_storage())
 
     try:
         return count_references(tensors[0]) == count_references(torch.empty(1, device="cpu")) + len(tensors) - 1

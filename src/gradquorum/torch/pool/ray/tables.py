@@ -28,6 +28,7 @@ from gradquorum.torch.tensors import DTYPES
 from gradquorum.torch.weights.keyed import KeyedWeight, check_optimizer, is_keyed
 from gradquorum.torch.weights.module_table import ModuleTable
 from gradquorum.torch.weights.sharded import ShardedWeight, hooks_refused, options_refused, reporting_deaths
+from gradquorum.torch.weights.sparsified import SparsifiedWeight, WaitingPolicy
 
 
 class MovedTable(NamedTuple):
@@ -48,6 +49,8 @@ class MovedTable(NamedTuple):
     """The optimizer's state, if the table was on ``meta``."""
     keying: Keying | None
     """The settings of a keyed table."""
+    policy: WaitingPolicy | None
+    """The settings of a sparsified table."""
 
     @property
     def state(self) -> dict[str, Any]:
@@ -93,7 +96,8 @@ def _check_table(usage: Usage, optimizers: Sequence[torch.optim.Optimizer]) -> M
     if keying is not None:
         check_optimizer(optimizer)
     holders = [module for module, attribute in usage.owners if attribute == "weight"]
-    table = MovedTable(weight, type(weight), holders, padding_ids, optimizer, rule, None, keying)
+    policy = weight.policy if type(weight) is SparsifiedWeight else None
+    table = MovedTable(weight, type(weight), holders, padding_ids, optimizer, rule, None, keying, policy)
     return table._replace(meta_state=table.state) if weight.is_meta else table
 
 
@@ -315,6 +319,9 @@ def _uninterrupted() -> Iterator[None]:
 def _put(table: MovedTable, content: Any, kind: type, state: dict[str, Any] | None) -> None:
     """Give a table's parameter the content of another, and a class; and its optimizer a state for it."""
     weight = table.weight
+    if kind is SparsifiedWeight and table.policy is not None:
+        content = SparsifiedWeight(content.detach())
+        content.policy = table.policy
     grad, content.requires_grad = weight.grad, weight.requires_grad
     _compat.swap_contents(weight, content)
     ours = getattr(weight, "OWN_ATTRIBUTES", ())

@@ -1,0 +1,114 @@
+"""The step of `Adam` and `AdamW`, which moves every row whatever the gradient's layout."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from gradquorum.core.engine import get_engine
+from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Floats
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.tables import optimizers
+from gradquorum.torch.layouts import as_dense
+from gradquorum.torch.optim._base import FusedOptimizer, Group
+from gradquorum.torch.optim._steps import as_matrix, gradient_of, is_covered, is_covered_gradient
+from gradquorum.torch.weights.keyed import is_keyed
+from gradquorum.torch.weights.sparsified import MOMENTS, SparsifiedWeight, settle
+
+_SMALLEST_EPS = 1e-20
+"""With a smaller eps, the result depends on how numbers underflow. That is left to PyTorch."""
+
+
+class DenseAdam(FusedOptimizer):
+    """What `Adam` and `AdamW` share."""
+
+    _rule = optimizers.SparseAdam
+    _uncovered_options = ("amsgrad", "capturable", "differentiable")
+
+    def _covers_options(self, group: Group) -> bool:
+        if getattr(self, "found_inf", None) is not None:  # A `GradScaler` has left its work to PyTorch's fused step.
+            return False
+        if not super()._covers_options(group):
+            return False
+        is_finite = math.isfinite(group["lr"] + group["eps"] + group["weight_decay"])
+        return is_finite and group["eps"] >= _SMALLEST_EPS and all(0 <= beta < 1 for beta in group["betas"])
+
+    def _prepare_step(self, group: Group, parameter: Tensor, covers_options: bool) -> Callable[[], None] | None:
+        if is_keyed(parameter):
+            raise InvalidArgumentError(
+                f"step: expected tables of a fixed size for {type(self).__name__}, which moves all rows, got a keyed "
+                "table; step that with SparseAdam of gradquorum.torch.optim. Nothing has changed"
+            )
+        state = self.state.get(parameter, {})
+        if type(parameter) is SparsifiedWeight and parameter.policy.is_waiting_for(parameter, state):
+            fits = is_covered_gradient(parameter.grad, parameter.memory())  # The rest cannot change while rows wait.
+        else:
+            if type(parameter) is SparsifiedWeight:
+                parameter.waiting.end()
+            settle(state)
+            self._check_state(parameter)
+            is_complete = not state or state.keys() >= {"step", *MOMENTS}
+            fits = is_complete and is_covered(parameter, self._state_of(parameter))
+        if covers_options and fits:
+            gradient = gradient_of(parameter, negate=group["maximize"], merges=True)
+            return partial(self._step_parameter, group, parameter, *gradient)
+        if type(parameter) is SparsifiedWeight:
+            parameter.policy.count_slow_step(parameter, "its options, its dtype or its device need PyTorch's own Adam")
+        return None
+
+    def _step_parameter(self, group: Group, parameter: Tensor, ids: NDArray[np.int64] | None, values: Floats) -> None:
+        state = self.state[parameter]
+        if not state:
+            dtype = torch.float32 if group["fused"] else torch.promote_types(torch.get_default_dtype(), torch.float32)
+            moments = {name: torch.zeros_like(parameter) for name in MOMENTS}
+            state.update(step=torch.zeros((), dtype=dtype, device="cpu"), **moments)
+        state["step"] += 1
+        step = self._numbers_of_step(group, float(state["step"]))
+        torch.autograd.graph.increment_version(parameter)  # Autograd must refuse a graph that has saved the old values.
+        if type(parameter) is SparsifiedWeight:
+            if parameter.policy.try_step(parameter, state, step, ids, values):
+                return
+            settle(state)
+            parameter = parameter.memory()
+        table = AdamTable(as_matrix(parameter), *(as_matrix(state[name]) for name in MOMENTS))
+        get_engine().step_adam(step, table, ids, values, torch.get_num_threads())
+
+    def _numbers_of_step(self, group: Group, count: float) -> AdamStep:
+        beta1, beta2 = map(float, group["betas"])
+        lr, decay = float(group["lr"]), float(group["weight_decay"])
+        root = math.sqrt(1 - beta2**count)
+        numbers = lr * root / (1 - beta1**count), float(group["eps"]) * root, beta1, beta2
+        if group.get("decoupled_weight_decay", isinstance(self, torch.optim.AdamW)):
+            return AdamStep(*numbers, keep=1 - lr * decay)
+        return AdamStep(*numbers, penalty=decay)
+
+    def _step_unfused(self, groups: Sequence[Group]) -> None:
+        """Let PyTorch step, with dense gradients in the place of sparse ones."""
+        parameters = [parameter for group in groups for parameter in group["params"]]
+        sparse = {parameter: parameter.grad for parameter in parameters if parameter.grad.is_sparse}
+        for parameter in parameters:
+            settle(self.state.get(parameter, {}))
+        try:
+            for parameter, grad in sparse.items():
+                parameter.grad = as_dense("step: grad", grad).to(grad.device)
+            super()._step_unfused(groups)
+        finally:
+            for parameter, grad in sparse.items():
+                parameter.grad = grad
+
+    def _saved_state(self, parameter: Tensor, state: dict[str, Any]) -> dict[str, Any]:
+        settle(state)
+        return state
+
+    def _restore_state(self, parameter: Tensor, saved: dict[str, Any]) -> None:
+        """Copy a table's moments. Programs keep the checkpoint that they have loaded, and then no row could wait."""
+        if type(parameter) is SparsifiedWeight:
+            state = self.state[parameter]
+            state.update({name: state[name].clone() for name in MOMENTS if name in state})

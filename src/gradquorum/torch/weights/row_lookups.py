@@ -1,0 +1,180 @@
+"""PyTorch's ways to look rows up, answered for a sparsified table with a gradient of only those rows.
+
+Each function has the signature of the one that it answers. It returns None for a call that it does not cover, and
+for every invalid one. PyTorch then computes on the whole table, or raises its own error.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+from torch.nn import functional
+
+from gradquorum.core.engine import get_engine
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.torch import _compat
+from gradquorum.torch.bags import merged
+from gradquorum.torch.tensors import COVERED_DTYPES, as_sparse
+from gradquorum.torch.weights.gradients import TableGradient
+from gradquorum.torch.weights.lookups import check_bounds, pool_rows
+
+SMALL_TABLE = 1 << 15
+"""A table with fewer elements is left to PyTorch: its dense gradient costs less than our bookkeeping."""
+
+
+def _ids_for(weight: Tensor, ids: object, *, wraps: bool = False) -> NDArray[np.int64] | None:
+    """Return a private copy of the ids of a covered lookup. With `wraps`, negative ids count from the end."""
+    if _compat.is_transformed() or weight.numel() < SMALL_TABLE:
+        return None
+    if not (weight.ndim == 2 and weight.dtype in COVERED_DTYPES and weight.is_cpu and weight.is_contiguous()):
+        return None
+    if not _is_plain(ids, torch.int64, torch.int32):
+        return None
+    assert isinstance(ids, Tensor)
+    array: NDArray[np.int64] = ids.numpy().astype(np.int64, order="C")
+    num_rows = weight.shape[0]
+    if wraps:
+        array[array < 0] += num_rows
+    if array.view(np.uint64).max(initial=0) >= num_rows:
+        return None
+    return array
+
+
+def _is_plain(thing: object, *dtypes: torch.dtype) -> bool:
+    if type(thing) is not Tensor:
+        return False
+    return thing.dtype in dtypes and thing.is_cpu and thing.layout is torch.strided and not thing.is_nested
+
+
+def _are_covered(weight: Tensor, padding_idx: int | None, max_norm: float | None, scale_grad_by_freq: bool) -> bool:
+    is_valid = padding_idx is None or -weight.shape[0] <= padding_idx < weight.shape[0]
+    return is_valid and max_norm is None and not scale_grad_by_freq
+
+
+def _embedding(
+    input: Tensor,
+    weight: Tensor,
+    padding_idx: int | None,
+    max_norm: float | None,
+    norm_type: float,
+    scale_grad_by_freq: bool,
+    sparse: bool,
+) -> Tensor | None:
+    ids = _ids_for(weight, input)
+    if ids is None or not _are_covered(weight, padding_idx, max_norm, scale_grad_by_freq):
+        return None
+    return _Lookup(ids, padding_idx, sparse).of(weight)
+
+
+def _embedding_bag(
+    input: Tensor,
+    weight: Tensor,
+    offsets: Tensor | None,
+    max_norm: float | None,
+    norm_type: float,
+    scale_grad_by_freq: bool,
+    mode: str,
+    sparse: bool,
+    per_sample_weights: Tensor | None,
+    include_last_offset: bool,
+    padding_idx: int | None,
+) -> Tensor | None:
+    ids, factors = _ids_for(weight, input), per_sample_weights
+    if ids is None or not _are_covered(weight, padding_idx, max_norm, scale_grad_by_freq):
+        return None
+    if mode not in ("sum", "mean", "max") or (mode == "max" and sparse) or (ids.ndim == 2 and not ids.size):
+        return None
+    if offsets is not None and not _is_plain(offsets, torch.int64, torch.int32):
+        return None
+    if factors is not None:
+        if mode != "sum" or not _is_plain(factors, weight.dtype) or factors.shape != ids.shape:
+            return None
+        factors = factors.reshape(-1)
+    try:
+        bounds = check_bounds("", ids, offsets, include_last_offset).copy()
+    except InvalidArgumentError:
+        return None
+    if padding_idx is not None:
+        padding_idx %= weight.shape[0]
+    groups = get_engine().group_ids(ids.ravel())
+    rows = _Lookup(groups.distinct, padding_idx, sparse, is_merged=True).of(weight)
+    return pool_rows(rows, groups, bounds, factors, mode, padding_idx)
+
+
+def _getitem(weight: Tensor, index: object) -> Tensor | None:
+    if type(index) is tuple and len(index) == 2 and _is_everything(index[1]):
+        index = index[0]
+    is_array = type(index) is np.ndarray and index.dtype in (np.int64, np.int32)
+    if is_array or (type(index) is list and all(type(one) is int for one in index)):
+        index = torch.tensor(index, device="cpu")
+    ids = _ids_for(weight, index, wraps=True)
+    if ids is None or not ids.ndim:  # A single id gives a view.
+        return None
+    return _Lookup(ids).of(weight)
+
+
+def _is_everything(index: object) -> bool:
+    return index is ... or (type(index) is slice and index == slice(None))
+
+
+def _index_select(weight: Tensor, dim: int, index: Tensor, *, out: Tensor | None = None) -> Tensor | None:
+    ids = _ids_for(weight, index)
+    if ids is None or ids.ndim > 1 or dim not in (0, -2) or out is not None:
+        return None
+    return _Lookup(ids.ravel()).of(weight)
+
+
+LOOKUPS: dict[object, tuple[int, Callable[..., Tensor | None]]] = {
+    functional.embedding: (1, _embedding),
+    functional.embedding_bag: (1, _embedding_bag),
+    Tensor.__getitem__: (0, _getitem),
+    Tensor.index_select: (0, _index_select),
+    torch.index_select: (0, _index_select),
+}
+"""For each function of PyTorch: the place of the table among its arguments, and our answer."""
+
+
+class _Lookup(NamedTuple):
+    """Ids of any shape, and what their gradient is to be like."""
+
+    ids: NDArray[np.int64]
+    padding_idx: int | None = None
+    is_sparse: bool = False
+    is_merged: bool = False
+    """The ids ascend without repeats, and only our code sees their rows and the gradient of those."""
+
+    def of(self, weight: Tensor) -> Tensor:
+        """Return the rows, `[*ids.shape, dim]`."""
+        rows: Tensor = _Rows.apply(weight, self)
+        return rows
+
+
+class _Rows(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, weight: Any, lookup: _Lookup) -> Tensor:
+        ctx.given = lookup, weight.shape
+        rows = weight.read_rows(lookup.ids.ravel())
+        return torch.from_numpy(rows.reshape(*lookup.ids.shape, rows.shape[1]))
+
+    @staticmethod
+    def backward(ctx: Any, grad: Tensor) -> tuple[Tensor, None]:
+        lookup, shape = ctx.given
+        ids = lookup.ids.ravel()
+        rows = grad.to_dense().reshape(len(ids), shape[1])
+        # A gradient that is differentiated again, or batched, needs PyTorch's own operations.
+        is_plain = not rows.requires_grad and _compat.has_storage(rows)
+        if is_plain and not lookup.is_merged:
+            ids, rows = merged(ids, rows)
+        if lookup.padding_idx is not None:
+            kept = np.flatnonzero(ids != lookup.padding_idx % shape[0])
+            ids, rows = ids[kept], rows.index_select(0, torch.from_numpy(kept))
+        if lookup.is_sparse:
+            return as_sparse(ids.copy(), rows, shape, is_coalesced=is_plain), None
+        if is_plain:
+            return TableGradient.of(ids, rows, shape), None
+        return rows.new_zeros(shape).index_add(0, torch.from_numpy(ids), rows), None

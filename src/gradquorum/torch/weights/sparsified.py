@@ -1,0 +1,163 @@
+"""The weight of a sparsified table, and the decision whether its rows wait in a step."""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from collections.abc import Sequence
+from typing import Any, Protocol, Self
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, Floats
+from gradquorum.torch import _compat
+from gradquorum.torch.weights import row_lookups
+from gradquorum.torch.weights.base import MemberWeight
+from gradquorum.torch.weights.waiting import Alias, WaitingRows, Watched, start_watching
+
+MOMENTS = "exp_avg", "exp_avg_sq"
+"""The names of Adam's moments in an optimizer's state."""
+_MOST_TOUCHED = 0.25
+"""If a step touches a larger share of the rows, one pass over all of them is quicker."""
+_DATA: Any = Tensor.data
+
+_logger = logging.getLogger("gradquorum")
+
+
+class SparsifiedWeight(Watched, torch.nn.Parameter):
+    """A parameter with all its numbers, whose lookups have gradients of rows, and whose resting rows may wait.
+
+    Attributes:
+        policy: decides whether they do.
+    """
+
+    policy: WaitingPolicy
+    grad = vars(MemberWeight)["grad"]
+
+    def __new__(cls, data: Tensor, requires_grad: bool = True) -> Self:
+        """Make one on a tensor's memory, like `torch.nn.Parameter`."""
+        start_watching()
+        self = _compat.make_subclass(cls, data, requires_grad)
+        self.waiting = WaitingRows()
+        self.policy = WaitingPolicy()
+        return self
+
+    def __deepcopy__(self, memo: dict[int, object]) -> Self:
+        other = type(self)(self.whole("deepcopy").clone(), self.requires_grad)
+        other.policy.name = self.policy.name
+        other.policy.defers = self.policy.defers
+        return other
+
+
+class Sharing(Protocol):
+    """What a table needs of a pool whose workers look its rows up."""
+
+    def has(self, weight: SparsifiedWeight) -> bool:
+        """Tell whether the weight's memory is the pool's."""
+
+    def share(self, weight: SparsifiedWeight, moments: Sequence[Tensor], backlog: Backlog) -> Backlog:
+        """Move the moments to where workers can read them, and return a backlog that is there too."""
+
+
+class WaitingPolicy:
+    """Decides for each of Adam's steps whether a table's resting rows wait. It goes by counts, so that bits repeat.
+
+    Attributes:
+        name: the table's name in its model, for the log.
+        defers: the argument of `sparsify`.
+        sharing: the pool on this machine that the table is in, if any.
+    """
+
+    def __init__(self) -> None:
+        self.name = "a table"
+        self.defers = True
+        self.sharing: Sharing | None = None
+        self._moments: list[weakref.ref[Tensor]] = []
+        self._num_steps = self._num_slow_steps = 0
+        self._has_logged = False
+
+    def is_waiting_for(self, weight: SparsifiedWeight, state: dict[str, Tensor]) -> bool:
+        """Tell whether rows are waiting with the very moments that an optimizer's state has now."""
+        return weight.waiting.table is not None and all(
+            name in state and state[name] is moment() for name, moment in zip(MOMENTS, self._moments, strict=True)
+        )
+
+    def try_step(
+        self,
+        weight: SparsifiedWeight,
+        state: dict[str, Tensor],
+        step: AdamStep,
+        ids: NDArray[np.int64] | None,
+        values: Floats,
+    ) -> bool:
+        """Step the touched rows, and let the others wait. Or return False, with all rows ready for one pass."""
+        waiting = weight.waiting
+        with _compat.unguarded():
+            if not self.defers or weight.numel() < row_lookups.SMALL_TABLE:
+                waiting.end()
+                return False
+            obstacle = self._obstacle(weight, step, ids)
+            if obstacle is None and waiting.table is None:
+                obstacle = self._begin(weight, state)
+            waiting.whole_use = None
+        if obstacle is None and ids is not None and waiting.step(step, ids, values):
+            self._num_steps += 1
+            return True
+        waiting.end()
+        self.count_slow_step(weight, obstacle or "its betas or its weight decay are too extreme")
+        return False
+
+    def _obstacle(self, weight: SparsifiedWeight, step: AdamStep, ids: NDArray[np.int64] | None) -> str | None:
+        if step.penalty:
+            return "Adam's weight_decay gives every row a gradient; AdamW's does not"
+        if weight.waiting.whole_use is not None:
+            return f"all of it is used by {weight.waiting.whole_use}"
+        if ids is None:
+            return "its gradient is dense"
+        if len(ids) > _MOST_TOUCHED * weight.shape[0]:
+            return f"a step touches {len(ids)} of its {weight.shape[0]} rows"
+        if _compat.num_users(weight) > 1 + (weight.waiting.table is not None):
+            return "something else holds its memory, such as a state_dict, a view or an array that is kept"
+        return None
+
+    def _begin(self, weight: SparsifiedWeight, state: dict[str, Tensor]) -> str | None:
+        """Put watched tensors in the place of the moments, and let rows wait. Or return why they cannot."""
+        if not (self.sharing.has(weight) if self.sharing else _compat.is_allocated_by_pytorch(weight.memory())):
+            return "NumPy, a file or another process may have its memory; give it its own: weight.data = weight.clone()"
+        moments = []
+        for name in MOMENTS:
+            old = weakref.ref(state[name])
+            moments.append(Alias(state[name], weight.waiting))
+            state[name] = moments[-1]
+            if (kept := old()) is not None:
+                state[name] = kept
+            if kept is not None or _compat.num_users(state[name]) > 1 or state[name].is_shared():
+                return f"something else holds the memory of its {name}"
+        self._moments = [weakref.ref(one) for one in moments]
+        backlog = weight.waiting.make_backlog(weight.memory().numpy())
+        if self.sharing:
+            backlog = self.sharing.share(weight, moments, backlog)
+        weight.waiting.begin(AdamTable(*(one.memory().numpy() for one in (weight, *moments))), backlog)
+        return None
+
+    def count_slow_step(self, weight: SparsifiedWeight, reason: str) -> None:
+        """Note a step over all rows. Say once why, if that is the rule for a large table and not an exception."""
+        self._num_steps += 1
+        self._num_slow_steps += 1
+        if self._has_logged or self._num_slow_steps < 3 + self._num_steps // 4:
+            return
+        self._has_logged = True
+        if weight.numel() >= row_lookups.SMALL_TABLE:
+            _logger.info("%s: steps go over the whole table, because %s", self.name, reason)
+
+
+def settle(state: dict[str, Tensor]) -> None:
+    """Bring the moments in an optimizer's state up to date, and make them plain tensors again."""
+    for name in MOMENTS:
+        moment = state.get(name)
+        if type(moment) is Alias:
+            moment.waiting.end()
+            state[name] = moment.memory()

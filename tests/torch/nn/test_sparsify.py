@@ -1,0 +1,380 @@
+"""`sparsify`: what it changes, when rows wait, how exact they are, and PyTorch's tools on a sparsified model."""
+
+import copy
+import gc
+import io
+import itertools
+import logging
+import math
+import pickle
+import sys
+import threading
+import tracemalloc
+
+import pytest
+
+import gradquorum as gq
+
+torch = pytest.importorskip("torch")
+is_waiting = pytest.importorskip("tests.torch.weights.programs").is_waiting
+nn, gqt = torch.nn, gq.torch
+
+IDS = torch.arange(6)
+
+
+class Model(nn.Module):
+    def __init__(self, **options):
+        super().__init__()
+        torch.manual_seed(0)
+        self.table, self.bag = nn.Embedding(9000, 4, **options), nn.EmbeddingBag(9000, 4, **options)
+        self.head = nn.Linear(4, 1)
+        self.double()
+
+    def forward(self, ids):
+        return self.head(self.table(ids).sin() + self.bag(ids[:, None]))
+
+
+def train(model, optimizer, num_steps=4, after_step=lambda: None):
+    for _ in range(num_steps):
+        optimizer.zero_grad()
+        model(torch.randint(50, (6,))).square().sum().backward()
+        optimizer.step()
+        after_step()
+
+
+def trained(is_ours=True, **options):
+    model = gqt.sparsify(Model()) if is_ours else Model()
+    optimizer = (gqt.optim if is_ours else torch.optim).Adam(model.parameters(), **{"lr": 0.1, **options})
+    train(model, optimizer)
+    return model, optimizer
+
+
+def test_weight_stays_the_same_object_with_its_gradient_hooks_and_attributes():
+    model, calls = Model(), []
+    weight = model.table.weight
+    loss = model(IDS).sum()
+    loss.backward()
+    grad, weight.note = weight.grad, "mine"
+    handle = weight.register_hook(lambda grad: calls.append(grad.layout))
+    weight.register_post_accumulate_grad_hook(lambda one: calls.append(one is weight))
+    assert gqt.sparsify(gqt.sparsify(model)).table.weight is weight
+    assert type(weight) is not nn.Parameter and isinstance(weight, nn.Parameter)
+    assert weight.grad is grad and weight.note == "mine" and type(model.head.weight) is nn.Parameter
+    model(IDS).sum().backward()
+    handle.remove()
+    model(IDS).sum().backward()
+    assert calls == [torch.strided, True, True]
+
+
+def test_tables_that_it_cannot_help_stay_and_bad_arguments_are_refused(caplog):
+    tables = nn.Sequential(nn.Embedding(5, 2).half(), nn.Embedding(5, 2, device="meta"), gqt.KeyedEmbedding(2))
+    kinds = [type(one) for one in tables.parameters()]
+    assert [type(one) for one in gqt.sparsify(tables).parameters()] == kinds
+    gqt.sparsify(nn.Linear(1, 1))
+    assert "no nn.Embedding" in caplog.text
+    with pytest.raises(gq.InvalidArgumentError, match="model: expected"):
+        gqt.sparsify(tables.parameters())
+    with pytest.raises(gq.InvalidArgumentError, match="defer: expected"):
+        gqt.sparsify(tables, defer="no")
+
+
+def test_table_with_sparse_gradients_keeps_them_and_its_rows_wait():
+    model = gqt.sparsify(Model(sparse=True))
+    train(model, gqt.optim.Adam(model.parameters(), 0.1))
+    assert model.table.weight.grad.is_sparse and model.bag.weight.grad.is_sparse and is_waiting(model.bag.weight)
+    torch.testing.assert_close(model.state_dict(), trained(False)[0].state_dict())
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "stays_rows"),
+    [
+        ("SGD", {}, True),
+        ("Adagrad", {}, True),
+        ("Adagrad", {"eps": 0}, False),
+        ("RowWiseAdagrad", {}, True),
+        ("RowWiseAdagrad", {"weight_decay": 0.1}, False),
+        ("SparseAdam", {}, False),
+    ],
+)
+def test_row_optimizers_skip_rows_only_where_that_changes_nothing(name, options, stays_rows):
+    states = []
+    for change in copy.copy, gqt.sparsify:
+        model = change(Model())
+        train(model, getattr(gqt.optim, name)(model.parameters(), 0.01, **options))
+        states.append(model.state_dict())
+    torch.testing.assert_close(*states, equal_nan=True)
+    assert (model.table.weight.grad.content.dense is None) == stays_rows
+
+
+@pytest.mark.usefixtures("no_table_is_small")
+@pytest.mark.parametrize(
+    ("cycles", "options"),
+    [
+        (True, {"weight_decay": 0.1}),
+        pytest.param(False, {"weight_decay": 0}, marks=pytest.mark.soak),
+        pytest.param(False, {"betas": (0.9, 0.99), "eps": 1e-5}, marks=pytest.mark.soak),
+    ],
+)
+def test_error_over_3000_steps_with_gradients_from_1_to_1e_minus_10(monkeypatch, cycles, options):
+    monkeypatch.setattr("gradquorum.torch.weights.waiting._MIN_STEPS", 1024)  # as for a large table
+    longest = []
+
+    def moves(optim, dtype):
+        torch.manual_seed(0)
+        first = (torch.randn(300, 11) / 8).to(dtype)
+        table = nn.Embedding.from_pretrained(first.clone(), freeze=False)
+        optimizer = optim.AdamW((gqt.sparsify(table) if optim is gqt.optim else table).parameters(), **options)
+        schedule = cycles and torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.01, 3001)
+        gradients = (torch.randn(3000, 4, 11) * 0.1 ** torch.arange(11)).to(dtype)
+        for ids, gradient in zip((300 ** torch.rand(3000, 4)).long(), gradients, strict=True):
+            table.zero_grad()
+            table(ids).backward(gradient)
+            optimizer.step()
+            if schedule:
+                schedule.step()
+            if optim is gqt.optim and is_waiting(table.weight):
+                longest.append(table.weight.waiting.backlog.num_steps)
+        return (table.weight.detach() - first).double()
+
+    right = moves(torch.optim, torch.float64)
+    ours64, ours32, theirs32 = (
+        float((moves(*way) - right).abs().max() / right.abs().max())
+        for way in [(gqt.optim, torch.float64), (gqt.optim, torch.float32), (torch.optim, torch.float32)]
+    )
+    print(f"error / largest move: {ours64=:.1e} {ours32=:.1e} {theirs32=:.1e}; longest wait {max(longest)}")
+    assert len(longest) == 2 * 2999 and max(longest) > 50
+    assert ours64 < 1e-9
+    assert ours32 <= 2 * theirs32
+
+
+@pytest.mark.parametrize("number", [1.0, 1e200, math.inf, math.nan])
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"eps": 0}, {"lr": 0.0}, {"betas": (0.0, 0.999)}, {"betas": (0.9, 0.0), "eps": 0.1}, {"lr": math.inf}],
+    ids=str,
+)
+def test_extreme_numbers_give_what_pytorch_gives(options, number):
+    results = []
+    for is_ours in True, False:
+        model, optimizer = trained(is_ours, **options)
+        optimizer.zero_grad()
+        (model.table(IDS + 100).sum() * number).backward()
+        optimizer.step()
+        train(model, optimizer)
+        results.append((model.table(IDS + 100), model.state_dict(), optimizer.state_dict()["state"]))
+    torch.testing.assert_close(*results, equal_nan=True)
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda model: model.table(torch.tensor([0, 9000])),
+        lambda model: model.table(torch.tensor([-1])),
+        lambda model: model.table(torch.tensor([1.0])),
+        lambda model: model.table.weight[torch.tensor([-9001])],
+        lambda model: model.table.weight.index_select(0, torch.tensor([2**62])),
+        lambda model: model.bag(torch.tensor([[9000]])),
+        lambda model: model.bag(IDS),
+        lambda model: model.bag(IDS, torch.tensor([1])),
+    ],
+)
+def test_bad_lookup_raises_as_pytorchs_does(call):
+    errors = []
+    for is_ours in True, False:
+        with pytest.raises((IndexError, RuntimeError, ValueError)) as error:
+            call(trained(is_ours)[0])
+        errors.append(repr(error.value))
+    assert errors[0] == errors[1]
+
+
+def test_state_of_the_wrong_shape_is_refused_and_nothing_changes():
+    model, optimizer = trained()
+    optimizer.state[model.bag.weight]["exp_avg"] = torch.zeros(5, 4)
+    with pytest.raises(gq.InvalidArgumentError, match=r"shape \[9000, 4\].*got \[5, 4\]"):
+        optimizer.step()
+    torch.testing.assert_close(model.state_dict(), trained()[0].state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("num_steps", [1, 3], ids=["as rows begin to wait", "while they wait"])
+@pytest.mark.usefixtures("no_table_is_small")
+def test_ctrl_c_at_any_line_leaves_a_step_made_or_not_made(num_steps):
+    def run(interrupted_line):
+        torch.manual_seed(0)
+        table, lines = gqt.sparsify(nn.Embedding(50, 2).double()), itertools.count()
+        optimizer = gqt.optim.AdamW(table.parameters(), 0.1)
+        train(table, optimizer, num_steps)
+
+        def trace(frame, event, argument):
+            if event == "line" and next(lines) == interrupted_line:
+                raise KeyboardInterrupt
+            return trace if frame.f_code.co_filename.endswith(("_adam.py", "sparsified.py", "waiting.py")) else None
+
+        try:
+            sys.settrace(trace)
+            optimizer.step()
+            table.weight.sum()
+        except KeyboardInterrupt:
+            pass
+        finally:
+            sys.settrace(None)
+        return torch.cat([table(torch.arange(50)), table.weight, optimizer.state[table.weight]["exp_avg"]]), next(lines)
+
+    (before, _), (after, num_lines) = run(0), run(None)
+    assert num_lines > 50 and not torch.allclose(before, after)
+    for line in range(num_lines):
+        # A trace function, unlike a signal, can raise just before a `with` block ends. These restore what that skips.
+        with torch._C._EnableTorchFunction(), torch._C._PreserveDispatchKeyGuard():
+            got, _ = run(line)
+        assert torch.equal(got, before) or torch.equal(got, after), line
+
+
+def test_evaluating_changes_no_bit_and_threads_may_look_up_while_one_reads_all():
+    model, optimizer = trained()
+    train(model, optimizer, after_step=lambda: model(torch.arange(9000)))
+    expected, results = model.table(IDS), []
+    assert is_waiting(model.table.weight)
+    reads = [lambda: model.table(IDS), lambda: model.table.weight.clone()[IDS]] * 3
+    threads = [threading.Thread(target=lambda read=read: results.extend(read() for _ in range(20))) for read in reads]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(60)
+    assert len(results) == 120 and all(torch.equal(one, expected) for one in results)
+    other, optimizer = trained()
+    train(other, optimizer)
+    torch.testing.assert_close(model.state_dict(), other.state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("form", ["states", "whole"])
+def test_resumed_run_waits_again_and_has_the_bits_of_the_run_that_saved(form):
+    model, optimizer = trained()
+    file = io.BytesIO()
+    torch.save((model, optimizer) if form == "whole" else (model.state_dict(), optimizer.state_dict()), file)
+    resumed = checkpoint = torch.load(io.BytesIO(file.getvalue()), weights_only=form == "states")
+    if form == "states":
+        resumed = trained()
+        for one, state in zip(resumed, checkpoint, strict=True):
+            one.load_state_dict(state)
+    for one, its_optimizer in (model, optimizer), resumed:
+        torch.manual_seed(1)
+        train(gqt.sparsify(one), its_optimizer, 20)
+        assert is_waiting(one.table.weight)
+    torch.testing.assert_close(resumed[0].state_dict(), model.state_dict(), rtol=0, atol=0)
+    assert b"gradquorum" not in pickle.dumps(model.table)
+
+
+def test_memory_is_at_most_8_bytes_a_row_and_does_not_grow():
+    model, optimizer = trained()
+    tracemalloc.start()
+    try:
+        sizes = []
+        for _ in range(2):
+            train(model, optimizer, 150)
+            gc.collect()  # It also empties the interpreter's lists of free tuples.
+            sys._clear_type_cache()  # It keeps some thousand names that PyTorch has looked up.
+            sizes.append(tracemalloc.get_traced_memory()[0])
+    finally:
+        tracemalloc.stop()
+    assert sizes[1] - sizes[0] < 10_000
+    assert sum(array.nbytes for array in model.table.weight.waiting.backlog) <= 8 * 9000
+    assert model.table.weight.grad.content.dense is None
+
+
+@pytest.mark.parametrize(
+    ("options", "use", "reason"),
+    [
+        ({}, lambda weight: weight.shape, None),
+        ({}, lambda weight: weight.data.clamp_(-1, 1).shape, f"used by clamp_ at {__file__}:"),
+        ({}, lambda weight: weight.data, "holds its memory"),
+        ({"weight_decay": 0.1}, id, "AdamW"),
+        ({"amsgrad": True}, id, "PyTorch's own Adam"),
+    ],
+)
+def test_log_says_once_why_a_table_is_slow(caplog, options, use, reason):
+    caplog.set_level(logging.INFO, "gradquorum")
+    (model, optimizer), kept = trained(**options), []
+    model.state_dict()  # Saving now and then is no reason.
+    train(model, optimizer, 30, lambda: kept.append(use(model.table.weight)))
+    said = [message for message in caplog.messages if message.startswith("table.weight")]
+    assert [reason in message for message in said] == ([True] if reason else [])
+
+
+@pytest.mark.parametrize("fused", [False, True])
+def test_grad_scaler_unscales_and_skips_an_overflow(fused):
+    states = []
+    for is_ours in False, True:
+        (model, optimizer), scaler = trained(is_ours, fused=fused), torch.amp.GradScaler("cpu")
+        assert not is_ours or is_waiting(model.table.weight)
+        for factor in 1.0, math.inf, 2.0:
+            optimizer.zero_grad()
+            scaler.scale(model(IDS).sum() * factor).backward()
+            scaler.step(optimizer)
+            scaler.update()
+        assert not is_ours or fused or is_waiting(model.table.weight)
+        states.append(model.state_dict())
+    torch.testing.assert_close(*states)
+
+
+@pytest.fixture
+def process_group(monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+    yield
+    torch.distributed.destroy_process_group()
+
+
+TOOLS = {
+    "compile": lambda model: torch.compile(model, backend="aot_eager"),
+    "inductor": pytest.param(torch.compile, marks=pytest.mark.soak),
+    "export": lambda model: torch.export.export(model, (IDS,)).module(),
+    "script": torch.jit.script,
+    "trace": lambda model: torch.jit.trace(model, IDS),
+    "fx": torch.fx.symbolic_trace,
+    "DistributedDataParallel": nn.parallel.DistributedDataParallel,
+    "bucket views": lambda model: nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True),
+}
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning", "ignore:The .grad attribute")
+@pytest.mark.parametrize("wrap", TOOLS.values(), ids=TOOLS)
+def test_tools_of_pytorch_see_current_rows(wrap, process_group):
+    results = []
+    for is_ours in True, False:
+        model, optimizer = trained(is_ours)
+        wrapped = wrap(model)
+        first = wrapped(IDS).detach()
+        train(wrapped, optimizer)
+        train(model, optimizer)
+        results.append((first, wrapped(IDS), model.state_dict()))
+    torch.testing.assert_close(*results)
+
+
+def test_one_graph_is_refused_with_the_cause():
+    torch.compiler.reset()
+    with pytest.raises(RuntimeError, match=r"(?i)sparsif"):
+        torch.compile(trained()[0], backend="eager", fullgraph=True)(IDS)
+
+
+def test_table_that_is_wrapped_already_is_left_alone_with_a_warning(process_group, caplog):
+    model = gqt.sparsify(nn.parallel.DistributedDataParallel(Model()))
+    assert "before the model is wrapped" in caplog.text
+    train(model, gqt.optim.Adam(model.parameters(), 0.1))
+    torch.testing.assert_close(model.module.state_dict(), trained(False)[0].state_dict())
+
+
+def test_rounds_micro_batches_and_replicas_take_a_sparsified_model():
+    results = []
+    for is_ours in True, False:
+        model, _ = trained(is_ours)
+        with gq.AccumulatorGroup(gqt.module_specs(model)) as group:
+            gqt.apply_grad(group, model)
+            gqt.assign_grads(dict(model.named_parameters()), group.take(1))
+        micro_batches = gqt.MicroBatchAccumulator(model.parameters(), 2)
+        micro_batches.step()
+        model(IDS).sum().backward()
+        assert micro_batches.step()
+        del micro_batches  # A replica would refuse its hooks.
+        group, params = gqt.make_parameters(model, gq.optim.SGD(0.1))
+        with group:
+            results.append((model.table.weight.grad, gqt.make_replica(model, params)(IDS)))
+    torch.testing.assert_close(*results)

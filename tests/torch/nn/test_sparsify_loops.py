@@ -1,0 +1,181 @@
+"""The training loops of pykeen, Lightning and transformers give with `sparsify` what they give without it."""
+
+import warnings
+
+import pytest
+
+import gradquorum as gq
+
+torch = pytest.importorskip("torch")
+is_waiting = pytest.importorskip("tests.torch.weights.programs").is_waiting
+nn, gqt = torch.nn, gq.torch
+
+# These libraries warn of their own settings, and of each other's.
+pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.usefixtures("no_table_is_small")]
+
+WAYS = (gqt.sparsify, gqt.optim), (lambda model: model, torch.optim)
+WORDS = (2000 ** torch.rand(64, 5, generator=torch.Generator().manual_seed(0))).long()
+EXAMPLES = [{"words": words, "labels": words[0] % 2} for words in WORDS]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def offline_in_float64(tmp_path_factory):
+    with pytest.MonkeyPatch.context() as patch, warnings.catch_warnings():
+        patch.setenv("PYSTOW_HOME", str(tmp_path_factory.mktemp("pystow")))
+        patch.setenv("HF_HUB_OFFLINE", "1")
+        torch.set_default_dtype(torch.float64)
+        yield
+        torch.set_default_dtype(torch.float32)
+
+
+@pytest.fixture
+def waited():
+    """Whether rows of the first table were behind, after each step of a sparsified model."""
+    from torch.optim.optimizer import register_optimizer_step_post_hook
+
+    def note(optimizer, *_):
+        tables = [one for one in optimizer.param_groups[0]["params"] if type(one) is not nn.Parameter]
+        if tables:
+            answers.append(is_waiting(tables[0]))
+
+    answers = []
+    with register_optimizer_step_post_hook(note):
+        yield answers
+
+
+@pytest.fixture
+def any_share_may_wait(monkeypatch):
+    """Nations has 14 entities, of which a batch touches many."""
+    monkeypatch.setattr("gradquorum.torch.weights.sparsified._MOST_TOUCHED", 1)
+
+
+def test_pykeens_pipeline_with_evaluation(waited, any_share_may_wait):
+    pipeline = pytest.importorskip("pykeen.pipeline").pipeline
+    from pykeen.datasets import Nations
+    from pykeen.models import ERMLP
+
+    data, results = Nations(), []
+    few = data.training.clone_and_exchange_triples(data.training.mapped_triples[::20])
+    for change, optim in WAYS:
+        model = change(ERMLP(triples_factory=few, embedding_dim=8, random_seed=0))
+        result = pipeline(
+            training=few,
+            testing=data.testing,
+            model=model,
+            optimizer=optim.Adam,
+            random_seed=0,
+            device="cpu",
+            training_kwargs={"num_epochs": 2, "batch_size": 4},
+            use_tqdm=False,
+        )
+        results.append((result.losses, result.get_metric("mrr"), model.state_dict()))
+    torch.testing.assert_close(*results)
+    assert sum(waited) >= 36
+
+
+def test_all_of_pykeens_models_that_build_on_nations(waited, any_share_may_wait):
+    resolver = pytest.importorskip("pykeen.models").model_resolver
+    from pykeen.datasets import Nations
+    from pykeen.datasets.nations import NationsLiteral
+
+    def train(model, optim):
+        torch.manual_seed(0)
+        # With a smaller eps, Adam magnifies the rounding of gradients that should be zero.
+        optimizer = optim.Adam(model.get_grad_params(), 0.01, eps=1e-4)
+        for batch in triples[::80].split(4):
+            optimizer.zero_grad()
+            (nn.functional.softplus(model.score_hrt(batch)).mean() + model.collect_regularization_term()).backward()
+            optimizer.step()
+            model.post_parameter_update()
+        return model.predict_t(triples[:2, :2]), model.state_dict()
+
+    literal, inverse = NationsLiteral().training, Nations(create_inverse_triples=True).training
+    triples = inverse.mapped_triples
+    # The others have no parameters, need a second graph, or fail in pykeen's own constructor.
+    kinds = [
+        kind
+        for kind in resolver
+        if not any(word in kind.__name__ for word in ("Inductive", "Fixed", "Baseline", "Gated"))
+    ]
+    for kind in kinds:
+        options = {
+            "triples_factory": inverse if kind.__name__ in ("CompGCN", "NodePiece") else literal,
+            "random_seed": 0,
+        }
+        if kind.__name__ in ("ConvKB", "NTN", "TuckER", "RGCN", "ConvE"):
+            options["embedding_dim"] = 16
+        dtype = torch.float32 if kind.__name__ == "RGCN" else torch.float64  # Its edge weights are always float32.
+        results = [train(change(kind(**options).to(dtype)), optim) for change, optim in WAYS]
+        torch.testing.assert_close(*results, msg=lambda message, kind=kind: f"{kind.__name__}: {message}")
+    print(len(kinds), "models")
+    assert len(kinds) >= 35 and any(waited)
+
+
+class Classifier(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.words, self.head = nn.EmbeddingBag(2000, 4), nn.Linear(4, 2)
+
+    def forward(self, words, labels):
+        logits = self.head(self.words(words))
+        return {"loss": nn.functional.cross_entropy(logits, labels), "logits": logits}
+
+
+def test_lightning_with_clipping_accumulation_and_a_resume(tmp_path, waited):
+    lightning = pytest.importorskip("lightning")
+
+    class Module(lightning.LightningModule):
+        def __init__(self, optim):
+            super().__init__()
+            self.model, self.make_optimizer = Classifier(), optim.AdamW
+
+        def training_step(self, batch):
+            return self.model(**batch)["loss"]
+
+        validation_step = training_step
+
+        def configure_optimizers(self):
+            optimizer = self.make_optimizer(self.parameters(), 0.05)
+            return [optimizer], [torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)]
+
+    states, loader = [], torch.utils.data.DataLoader(EXAMPLES, 4)
+    for change, optim in WAYS:
+        checkpoint = None
+        for num_epochs in 2, 4:
+            trainer = lightning.Trainer(
+                max_epochs=num_epochs,
+                gradient_clip_val=0.1,
+                accumulate_grad_batches=2,
+                accelerator="cpu",
+                default_root_dir=tmp_path / optim.__name__,
+                logger=False,
+                enable_progress_bar=False,
+            )
+            module = change(Module(optim))
+            trainer.fit(module, loader, loader, ckpt_path=checkpoint)
+            checkpoint = trainer.checkpoint_callback.best_model_path
+        states.append(module.state_dict())
+    torch.testing.assert_close(*states)
+    assert waited == [False, *[True] * 7] * 4  # Each epoch begins after a save.
+
+
+def test_transformers_trainer_on_a_model_with_a_bag(tmp_path, waited):
+    transformers, results = pytest.importorskip("transformers"), []
+    for change, optim in WAYS:
+        arguments = transformers.TrainingArguments(
+            tmp_path / optim.__name__,
+            num_train_epochs=2,
+            max_grad_norm=0.1,
+            save_steps=8,
+            use_cpu=True,
+            report_to=[],
+            disable_tqdm=True,
+        )
+        model = change(Classifier())
+        trainer = transformers.Trainer(
+            model, arguments, train_dataset=EXAMPLES, optimizers=(optim.AdamW(model.parameters(), 0.05), None)
+        )
+        results.append((trainer.train().training_loss, trainer.evaluate(EXAMPLES)["eval_loss"], model.state_dict()))
+    torch.testing.assert_close(*results)
+    assert waited == [False, *[True] * 7] * 2

@@ -1,0 +1,101 @@
+"""A sparsified model in a pool: PyTorch's result, rows that wait, and the same bits for any number of workers."""
+
+import copy
+import os
+import signal
+import sys
+
+import pytest
+
+import gradquorum as gq
+
+torch = pytest.importorskip("torch")
+is_waiting = pytest.importorskip("tests.torch.weights.programs").is_waiting
+PlainLoop = pytest.importorskip("tests.torch.pool.plain_loop").PlainLoop
+nn, gqt = torch.nn, gq.torch
+
+pytestmark = [
+    pytest.mark.skipif(sys.platform != "linux", reason="worker processes need Linux"),
+    pytest.mark.usefixtures("by_value"),
+]
+
+USES = {9: "penalty", 14: "read", 19: "output"}
+BATCHES = [(torch.randint(60, (6,), generator=torch.Generator().manual_seed(i)), USES.get(i)) for i in range(26)]
+WAITS = [step not in (0, 4, 7) for step in range(13)]
+
+
+def make(is_ours=True):
+    torch.manual_seed(0)
+    tables = nn.Embedding(9000, 4), nn.EmbeddingBag(9000, 4, sparse=is_ours), nn.Embedding(60, 4)
+    model = nn.ModuleList([*tables, nn.Linear(4, 1)]).double()
+    if is_ours:
+        return gqt.sparsify(model), gqt.optim.AdamW(model.parameters(), 0.1)
+    return model, torch.optim.AdamW(model.parameters(), 0.1)
+
+
+def loss_of(model, batch):
+    (ids, use), (table, bag, small, head) = batch, model
+    data = table.weight.data
+    loss = head(table(ids.to(data.device)).sin() + bag(ids[:, None]) + small(ids)).square().mean()
+    if use == "penalty":
+        loss = loss + table.weight[:99].square().mean()
+    elif use == "read":
+        loss = loss * data[:60].std()
+    elif use == "write":
+        data.mul_(2)
+    return loss, (os.getpid(), data if use == "output" else None)
+
+
+def train(pool, model, optimizer, *, kills=False):
+    waited = []
+    for number, step in enumerate(pool.backward(loss_of, BATCHES)):
+        process, table = step.outputs[1]
+        if table is not None:
+            assert torch.equal(table[:60], model[0](torch.arange(60)))
+        gqt.clip_grad_norm_(model.parameters(), 1.0)
+        optimizer.step()
+        waited.append(type(model[0].weight) is not nn.Parameter and is_waiting(model[0].weight))
+        if kills and number == 2:
+            os.kill(process, signal.SIGKILL)
+    return waited
+
+
+def test_result_is_pytorchs_and_its_bits_depend_neither_on_the_workers_nor_on_a_resume():
+    plain = make(False)
+    for _ in range(2):
+        train(PlainLoop(plain[0], 2), *plain)
+
+    model, optimizer = make()
+    with gqt.WorkerPool(model, 2, batches_per_step=2) as pool:
+        assert train(pool, model, optimizer, kills=True) == WAITS
+        assert not model[0].weight.grad.is_sparse and model[1].weight.grad.is_sparse and is_waiting(model[1].weight)
+        saved = copy.deepcopy([model.state_dict(), optimizer.state_dict()])
+        assert train(pool, model, optimizer) == WAITS
+    torch.testing.assert_close(model.state_dict(), plain[0].state_dict())
+    torch.testing.assert_close(optimizer.state_dict()["state"], plain[1].state_dict()["state"])
+
+    resumed = make()
+    for one, state in zip(resumed, saved, strict=True):
+        one.load_state_dict(state)
+    with gqt.WorkerPool(resumed[0], 1, batches_per_step=2) as pool:
+        assert train(pool, *resumed) == WAITS
+    torch.testing.assert_close(resumed[0].state_dict(), model.state_dict(), rtol=0, atol=0)
+
+
+def test_rows_wait_before_and_after_a_pool_and_a_write_to_a_workers_copy_is_refused():
+    def alone(model, optimizer):
+        for batch in BATCHES[:3]:
+            optimizer.zero_grad()
+            loss_of(model, batch)[0].backward()
+            optimizer.step()
+
+    (model, optimizer), plain = make(), make(False)
+    alone(*plain), train(PlainLoop(plain[0], 2), *plain), alone(*plain)
+    alone(model, optimizer)
+    with gqt.WorkerPool(model, 0, batches_per_step=2) as pool:
+        assert train(pool, model, optimizer) == WAITS
+        with pytest.raises(gq.InvalidArgumentError, match=r"0\.weight.*only reads"):
+            list(pool.backward(loss_of, [(torch.arange(6), "write")]))
+    alone(model, optimizer)
+    assert is_waiting(model[0].weight)
+    torch.testing.assert_close(model.state_dict(), plain[0].state_dict())

@@ -1,0 +1,57 @@
+"""Whatever a program does with a sparsified table, it sees what it sees in plain PyTorch."""
+
+import random
+
+import pytest
+
+programs = pytest.importorskip("tests.torch.weights.programs")
+
+pytestmark = pytest.mark.usefixtures("no_table_is_small")
+
+
+@pytest.fixture
+def both():
+    both = programs.Both()
+    assert both.is_waiting
+    return both
+
+
+@pytest.mark.parametrize("set_to_none", [True, False])
+@pytest.mark.parametrize("output", programs.LOOKUPS + programs.OTHER_OUTPUTS)
+def test_output_trains_the_same_and_only_a_lookup_lets_rows_wait(both, output, set_to_none):
+    both.step(output, "None", set_to_none)
+    assert both.is_waiting == (output in programs.LOOKUPS)
+    both.finish()
+
+
+@pytest.mark.parametrize("line", programs.QUICK_ON_GRADIENT + programs.OTHERS_ON_GRADIENT)
+def test_gradient_behaves_like_a_dense_one(both, line):
+    both.step("table(ids)", line)
+    assert both.is_waiting or line not in programs.QUICK_ON_GRADIENT
+    both.do("g")
+    both.finish()
+
+
+@pytest.mark.parametrize("line", programs.QUICK + programs.OTHERS)
+def test_nobody_sees_a_row_that_is_behind(both, line):
+    both.do(line)
+    both.step()
+    assert both.is_waiting or line not in programs.QUICK
+    both.finish()
+
+
+def test_random_programs_see_no_difference(repeats):
+    waited = []
+    for seed in range(repeats(400)):
+        rng, both = random.Random(seed), programs.Both(seed)
+        for _ in range(40):
+            outputs = rng.choices([programs.LOOKUPS, programs.OTHER_OUTPUTS], [12, 1])[0]
+            on_gradient = rng.choices([programs.QUICK_ON_GRADIENT, programs.OTHERS_ON_GRADIENT], [8, 1])[0]
+            both.step(rng.choice(outputs), rng.choice(on_gradient), rng.random() < 0.8)
+            waited.append(both.is_waiting)
+            for _ in range(rng.randrange(3)):
+                both.do(
+                    rng.choice(rng.choices([programs.QUICK, programs.OTHERS, ["kept", "kept.clear()"]], [2, 1, 1])[0])
+                )
+        both.finish()
+    assert sum(waited) > len(waited) / 3
