@@ -1,4 +1,4 @@
-"""The two models, and their batches."""
+"""The models, and their batches."""
 
 from __future__ import annotations
 
@@ -132,6 +132,30 @@ class Dlrm(Model):
         lengths = [torch.from_numpy(rng.integers(1, 21, cls.BATCH_SIZE)) for _ in range(cls.NUM_TABLES)]
         ids = [_zipf_ids(rng, int(one.sum()), num_rows) for one in lengths]
         return Batch((features[:, 0] > 0.5).float(), features, ids, lengths)
+
+
+class Gru(Model):
+    """A GRU that reads a history of 50 items and scores one more. Its time goes into many small operations."""
+
+    NUM_ROWS, BATCH_SIZE, HISTORY = 100_000, 128, 50
+
+    def __init__(self, num_rows: int) -> None:
+        super().__init__()
+        self.tables = nn.ModuleList([nn.Embedding(num_rows, DIM, sparse=True, _weight=_weights(num_rows))])
+        self.gru = nn.GRU(DIM, DIM, batch_first=True)
+
+    def embed(self, batch: Batch) -> list[Tensor]:
+        return [self.tables[0](batch.ids[0])]
+
+    def logits(self, batch: Batch, vectors: Sequence[Tensor]) -> Tensor:
+        history, candidate = vectors[0].split(self.HISTORY, 1)
+        _, state = self.gru(history)
+        return (state[0] * candidate[:, 0]).sum(1)
+
+    @classmethod
+    def batch(cls, rng: np.random.Generator, num_rows: int) -> Batch:
+        ids = _zipf_ids(rng, cls.BATCH_SIZE * (cls.HISTORY + 1), num_rows).view(cls.BATCH_SIZE, -1)
+        return Batch((ids[:, -2:].sum(1) % 2).float(), torch.empty(cls.BATCH_SIZE, 0), [ids], [])
 
 
 MODELS = {"towers": Towers, "dlrm": Dlrm}

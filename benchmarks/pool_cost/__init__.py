@@ -1,0 +1,1 @@
+"""What a pool costs, beside one process on the same examples."""
