@@ -18,7 +18,7 @@ def built():
 
 
 def test_every_target_is_there():
-    assert libfuzzer.TARGETS == ["compaction", "dense", "keyed", "merge", "order", "scan", "table"]
+    assert libfuzzer.TARGETS == ["adam", "compaction", "dense", "keyed", "merge", "order", "scan", "table"]
 
 
 @pytest.mark.parametrize("fuzzer", libfuzzer.TARGETS)

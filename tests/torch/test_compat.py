@@ -39,3 +39,13 @@ def test_optimizers_work_without_the_private_names_and_other_features_name_what_
 def test_module_that_has_moved_imports_by_its_old_path(old):
     alias, successor = (importlib.import_module(f"gradquorum.{name}") for name in (old, MOVED[old][-1]))
     assert all(getattr(alias, name) is thing for name, thing in vars(successor).items() if not name.startswith("__"))
+
+
+def test_users_of_a_storage_are_counted():
+    from gradquorum.torch._compat import num_users
+
+    tensor = torch.ones(3)
+    others = [tensor[1:], tensor.detach(), tensor.numpy()]
+    assert num_users(tensor) == 1 + len(others)
+    del others
+    assert num_users(tensor) == 1

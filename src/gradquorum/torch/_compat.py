@@ -7,6 +7,7 @@ and `_nnz` of sparse tensors, and the methods that a module or an optimizer over
 
 from __future__ import annotations
 
+import ctypes
 import inspect
 import operator
 from collections import OrderedDict
@@ -82,12 +83,17 @@ STATE_DICT_CODE = _function("nn.Module._save_to_state_dict", "sparsify").__code_
 """The code that detaches parameters for a `state_dict`. Other code may get a subclass, with the right values."""
 _use_count = _function("_C._storage_Use_Count", "sparsify, and moving a table in pieces")
 _handle_of = _attribute("_cdata", "sparsify, and moving a table in pieces")
+_READS_USE_COUNT = not hasattr(torch._C, "_storage_Use_Count") and torch.__version__.startswith("2.6.")  # noqa: SLF001
+"""PyTorch 2.6 without CUDA lacks that function. In its storages the count follows the pointer to the virtual table."""
 
 
 def num_users(tensor: Tensor) -> int:
     """Return how many tensors and arrays have a tensor's storage, including this one."""
     storage = tensor.untyped_storage()
-    count: int = _use_count(_handle_of(storage))
+    if _READS_USE_COUNT:
+        count = ctypes.c_uint32.from_address(_handle_of(storage) + ctypes.sizeof(ctypes.c_void_p)).value
+    else:
+        count = _use_count(_handle_of(storage))
     return count - 1  # The object `storage` counts too.
 
 

@@ -106,6 +106,8 @@ def run_program(seed, name, kinds):
     for step in range(12):
         if step == 2:
             optimizer.add_param_group(*later)
+            if name == "Adagrad" and torch.__version__ < "2.7":  # It makes no state for a group that is added.
+                optimizer.state.update(theirs(name)(lists[2], initial_accumulator_value=0.5).state)
         if step == 6:
             file = io.BytesIO()
             torch.save(optimizer.state_dict(), file)
@@ -353,7 +355,8 @@ def test_grad_scaler_works_whichever_groups_are_made_or_loaded_as_fused(name, ma
     optimizer = getattr(optim, name)(two_groups(), fused=made)
     optimizer.load_state_dict(theirs(name)(two_groups(fused=second), lr=0.1, fused=loaded).state_dict())
     torch.testing.assert_close(train_with_scaler(optimizer), train_with_scaler(theirs(name)(two_groups(), lr=0.1)))
-    assert optimizer._step_supports_amp_scaling == (made and loaded and second)
+    is_supported = name != "Adagrad" or torch.__version__ >= "2.7"
+    assert optimizer._step_supports_amp_scaling == (is_supported and made and loaded and second)
 
 
 @pytest.mark.parametrize("name", NAMES[2:])
