@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from gradquorum.core.engine import engine_name, get_engine
 from gradquorum.core.engine.records import IdGroups
-from gradquorum.torch.tensors import COVERED_DTYPES, as_sparse
+from gradquorum.torch.tensors import COVERED_DTYPES, as_sparse, not_compiled
 
 
 class Bags(NamedTuple):
@@ -71,6 +71,7 @@ class _Sum(torch.autograd.Function):
         return torch.from_numpy(sums)
 
     @staticmethod
+    @not_compiled
     def backward(ctx: Any, grad: Any) -> tuple[Any, ...]:
         return sum_bags(grad.reshape(grad.shape[:-1].numel(), grad.shape[-1]), *ctx.back), None, None, None
 

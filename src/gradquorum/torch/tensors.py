@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import functools
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import numpy as np
@@ -88,3 +89,13 @@ def check_order(norm_type: float | str) -> float:
     if not order > 0:
         raise InvalidArgumentError(f"norm_type: expected a number above 0 for sparse gradients, got {norm_type!r}")
     return order
+
+
+def not_compiled(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Keep `torch.compile` out of a function, like `torch.compiler.disable`, but without importing the compiler."""
+
+    @functools.wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        return (torch.compiler.disable(function) if torch.compiler.is_compiling() else function)(*args, **kwargs)
+
+    return call

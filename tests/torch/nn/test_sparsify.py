@@ -67,7 +67,9 @@ def test_weight_stays_the_same_object_with_its_gradient_hooks_and_attributes():
 
 
 def test_tables_that_it_cannot_help_stay_and_bad_arguments_are_refused(caplog):
-    tables = nn.Sequential(nn.Embedding(5, 2).half(), nn.Embedding(5, 2, device="meta"), gqt.KeyedEmbedding(2))
+    tables = nn.Sequential(
+        nn.Embedding(5, 2), nn.Embedding(9000, 4).half(), nn.Embedding(9000, 4, device="meta"), gqt.KeyedEmbedding(2)
+    )
     kinds = [type(one) for one in tables.parameters()]
     assert [type(one) for one in gqt.sparsify(tables).parameters()] == kinds
     gqt.sparsify(nn.Linear(1, 1))
@@ -347,6 +349,43 @@ def test_tools_of_pytorch_see_current_rows(wrap, process_group):
         train(model, optimizer)
         results.append((first, wrapped(IDS), model.state_dict()))
     torch.testing.assert_close(*results)
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:The .grad attribute")
+@pytest.mark.parametrize("backend", ["aot_eager", pytest.param("inductor", marks=pytest.mark.soak)])
+@pytest.mark.parametrize(
+    "read",
+    [
+        lambda table: table(IDS) @ table.weight.T,
+        lambda table: nn.functional.linear(table(IDS), table.weight),
+        lambda table: table.weight.data * 2,
+        lambda table: table.weight.detach().sin(),
+        lambda table: torch.as_tensor(table.weight) + 1,
+    ],
+)
+def test_compiled_code_that_reads_the_whole_table_sees_current_rows_in_each_call(read, backend):
+    torch.compiler.reset()
+    (model, optimizer), compiled = trained(), torch.compile(read, backend=backend)
+    for _ in range(2):
+        assert is_waiting(model.table.weight)
+        torch.testing.assert_close(compiled(model.table), read(model.table))
+        gc.collect()
+        train(model, optimizer)
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_whole_step_may_be_compiled():
+    def step(model, optimizer, ids):
+        optimizer.zero_grad()
+        model(ids).square().sum().backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+        optimizer.step()
+
+    ours, theirs, compiled = trained(), trained(False), torch.compile(step, backend="aot_eager")
+    for ids in IDS, IDS + 3:
+        compiled(*ours, ids)
+        step(*theirs, ids)
+    torch.testing.assert_close(ours[0].state_dict(), theirs[0].state_dict())
 
 
 def test_one_graph_is_refused_with_the_cause():

@@ -11,7 +11,7 @@ from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arrays import as_integer
 from gradquorum.tables.settings import check_ids
-from gradquorum.torch.weights.base import not_compiled
+from gradquorum.torch.tensors import not_compiled
 from gradquorum.torch.weights.lookups import embed, embed_bags
 from gradquorum.torch.weights.table import AbstractTableWeight, TableWeight
 

@@ -16,8 +16,7 @@ from gradquorum.tables.keyed import KeyedRows
 from gradquorum.tables.settings import Keying, TableSpec
 from gradquorum.torch import _compat
 from gradquorum.torch.nn.embeddings import AbstractEmbedding, check_mode
-from gradquorum.torch.tensors import DTYPES
-from gradquorum.torch.weights.base import not_compiled
+from gradquorum.torch.tensors import DTYPES, not_compiled
 from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.lookups import embed, embed_bags
 from gradquorum.torch.weights.module_table import STATE_KEYS, ModuleTable

@@ -16,6 +16,9 @@ from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 M = TypeVar("M", bound=torch.nn.Module)
 
+SMALL_TABLE = 1 << 15
+"""A table with fewer elements is left alone: its dense gradient costs less than our bookkeeping."""
+
 _logger = logging.getLogger("gradquorum")
 
 
@@ -27,8 +30,8 @@ def sparsify(model: M, *, defer: bool = True) -> M:
     looks as it did. Under `Adam` and `AdamW` of `gradquorum.torch.optim`, rows without a gradient wait, and catch up
     when they are needed. Any other use of a weight works as before. ``docs/optimizers.md`` says which uses are slow.
 
-    Only float32 and float64 tables on the CPU are changed. A deep copy of the model is sparsified too; a pickle or a
-    `state_dict` has plain tensors.
+    Only float32 and float64 tables on the CPU with at least 32,768 numbers are changed. A deep copy of the model is
+    sparsified too; a pickle or a `state_dict` has plain tensors.
 
     Args:
         model: any module. Call this before wrapping it in `DistributedDataParallel`. Calling it again does no harm.
@@ -75,6 +78,8 @@ def _convert(usage: Usage) -> None:
             "table as it is",
             usage.name,
         )
+        return
+    if weight.numel() < SMALL_TABLE:
         return
     content = SparsifiedWeight(weight.detach(), weight.requires_grad)
     content.grad = weight.grad

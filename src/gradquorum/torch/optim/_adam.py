@@ -53,14 +53,16 @@ class DenseAdam(FusedOptimizer):
             if type(parameter) is SparsifiedWeight:
                 parameter.waiting.end()
             settle(state)
-            self._check_state(parameter)
-            is_complete = not state or state.keys() >= {"step", *MOMENTS}
-            fits = is_complete and is_covered(parameter, self._state_of(parameter))
+            moments = [state[name] for name in MOMENTS if name in state]
+            is_complete = not state or (len(moments) == 2 and type(state.get("step")) is Tensor)
+            fits = is_complete and is_covered(parameter, moments)
+            if not fits or (moments and not parameter.shape == moments[0].shape == moments[1].shape):
+                self._check_state(parameter)
         if covers_options and fits:
             gradient = gradient_of(parameter, negate=group["maximize"], merges=True)
             return partial(self._step_parameter, group, parameter, *gradient)
         if type(parameter) is SparsifiedWeight:
-            parameter.policy.count_slow_step(parameter, "its options, its dtype or its device need PyTorch's own Adam")
+            parameter.policy.count_slow_step("its options, its dtype or its device need PyTorch's own Adam")
         return None
 
     def _step_parameter(self, group: Group, parameter: Tensor, ids: NDArray[np.int64] | None, values: Floats) -> None:
@@ -69,15 +71,16 @@ class DenseAdam(FusedOptimizer):
             dtype = torch.float32 if group["fused"] else torch.promote_types(torch.get_default_dtype(), torch.float32)
             moments = {name: torch.zeros_like(parameter) for name in MOMENTS}
             state.update(step=torch.zeros((), dtype=dtype, device="cpu"), **moments)
-        state["step"] += 1
-        step = self._numbers_of_step(group, float(state["step"]))
+        count = float(state["step"]) + 1
+        state["step"].fill_(count)
+        step = self._numbers_of_step(group, count)
         torch.autograd.graph.increment_version(parameter)  # Autograd must refuse a graph that has saved the old values.
         if type(parameter) is SparsifiedWeight:
             if parameter.policy.try_step(parameter, state, step, ids, values):
                 return
             settle(state)
             parameter = parameter.memory()
-        table = AdamTable(as_matrix(parameter), *(as_matrix(state[name]) for name in MOMENTS))
+        table = AdamTable(as_matrix(parameter), as_matrix(state["exp_avg"]), as_matrix(state["exp_avg_sq"]))
         get_engine().step_adam(step, table, ids, values, torch.get_num_threads())
 
     def _numbers_of_step(self, group: Group, count: float) -> AdamStep:
@@ -85,7 +88,7 @@ class DenseAdam(FusedOptimizer):
         lr, decay = float(group["lr"]), float(group["weight_decay"])
         root = math.sqrt(1 - beta2**count)
         numbers = lr * root / (1 - beta1**count), float(group["eps"]) * root, beta1, beta2
-        if group.get("decoupled_weight_decay", isinstance(self, torch.optim.AdamW)):
+        if decay and group.get("decoupled_weight_decay", isinstance(self, torch.optim.AdamW)):
             return AdamStep(*numbers, keep=1 - lr * decay)
         return AdamStep(*numbers, penalty=decay)
 

@@ -86,16 +86,6 @@ def lost_write(member: str) -> InvalidArgumentError:
     )
 
 
-def not_compiled(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Keep `torch.compile` out of a function, like `torch.compiler.disable`, but without importing the compiler."""
-
-    @functools.wraps(function)
-    def call(*args: Any, **kwargs: Any) -> Any:
-        return (torch.compiler.disable(function) if torch.compiler.is_compiling() else function)(*args, **kwargs)
-
-    return call
-
-
 class MemberWeight(torch.nn.Parameter):
     """Base of the parameters that stand for a member of `Parameters`.
 

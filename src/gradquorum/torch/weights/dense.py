@@ -13,13 +13,13 @@ from gradquorum.api.parameters import Parameters, num_assigns
 from gradquorum.api.turns import turn
 from gradquorum.torch import _compat
 from gradquorum.torch._compat import unguarded
+from gradquorum.torch.tensors import not_compiled
 from gradquorum.torch.weights.base import (
     NEED_NO_NUMBERS,
     MemberWeight,
     find,
     lost_write,
     name_of,
-    not_compiled,
     written_by,
 )
 

@@ -190,11 +190,12 @@ class TableGradient(RowGradient):
     def dense(self) -> Tensor:
         """Return a plain tensor on all its numbers. They stay there, so that writes to that tensor count."""
         content = self.content
-        if content.dense is None:
-            with torch.inference_mode(False):
+        # The compiler asks for the storage of a parameter's gradient, under a mode that would make fake tensors.
+        with torch.inference_mode(False), _compat.undispatched():
+            if content.dense is None:
                 content.dense = self.rows.new_zeros(self.shape).index_copy_(0, torch.from_numpy(self.ids), self.rows)
-            content.ids, content.rows = self.ids[:0], self.rows[:0].clone()
-        return content.dense.detach()
+                content.ids, content.rows = self.ids[:0], self.rows[:0].clone()
+            return content.dense.detach()
 
     @property
     def data(self) -> Tensor:

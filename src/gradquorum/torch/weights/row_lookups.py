@@ -19,17 +19,14 @@ from gradquorum.core.engine import get_engine
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch.bags import merged
-from gradquorum.torch.tensors import COVERED_DTYPES, as_sparse
+from gradquorum.torch.tensors import COVERED_DTYPES, as_sparse, not_compiled
 from gradquorum.torch.weights.gradients import TableGradient
 from gradquorum.torch.weights.lookups import check_bounds, pool_rows
-
-SMALL_TABLE = 1 << 15
-"""A table with fewer elements is left to PyTorch: its dense gradient costs less than our bookkeeping."""
 
 
 def _ids_for(weight: Tensor, ids: object, *, wraps: bool = False) -> NDArray[np.int64] | None:
     """Return a private copy of the ids of a covered lookup. With `wraps`, negative ids count from the end."""
-    if _compat.is_transformed() or weight.numel() < SMALL_TABLE:
+    if _compat.is_transformed() or not weight.numel():
         return None
     if not (weight.ndim == 2 and weight.dtype in COVERED_DTYPES and weight.is_cpu and weight.is_contiguous()):
         return None
@@ -162,6 +159,7 @@ class _Rows(torch.autograd.Function):
         return torch.from_numpy(rows.reshape(*lookup.ids.shape, rows.shape[1]))
 
     @staticmethod
+    @not_compiled
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor, None]:
         lookup, shape = ctx.given
         ids = lookup.ids.ravel()

@@ -14,7 +14,6 @@ from torch import Tensor
 
 from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, Floats
 from gradquorum.torch import _compat
-from gradquorum.torch.weights import row_lookups
 from gradquorum.torch.weights.base import MemberWeight
 from gradquorum.torch.weights.waiting import Alias, WaitingRows, Watched, start_watching
 
@@ -96,7 +95,7 @@ class WaitingPolicy:
         """Step the touched rows, and let the others wait. Or return False, with all rows ready for one pass."""
         waiting = weight.waiting
         with _compat.unguarded():
-            if not self.defers or weight.numel() < row_lookups.SMALL_TABLE:
+            if not self.defers:
                 waiting.end()
                 return False
             obstacle = self._obstacle(weight, step, ids)
@@ -107,7 +106,7 @@ class WaitingPolicy:
             self._num_steps += 1
             return True
         waiting.end()
-        self.count_slow_step(weight, obstacle or "its betas or its weight decay are too extreme")
+        self.count_slow_step(obstacle or "its betas or its weight decay are too extreme")
         return False
 
     def _obstacle(self, weight: SparsifiedWeight, step: AdamStep, ids: NDArray[np.int64] | None) -> str | None:
@@ -143,15 +142,14 @@ class WaitingPolicy:
         weight.waiting.begin(AdamTable(*(one.memory().numpy() for one in (weight, *moments))), backlog)
         return None
 
-    def count_slow_step(self, weight: SparsifiedWeight, reason: str) -> None:
-        """Note a step over all rows. Say once why, if that is the rule for a large table and not an exception."""
+    def count_slow_step(self, reason: str) -> None:
+        """Note a step over all rows. Say once why, if that is the rule and not an exception."""
         self._num_steps += 1
         self._num_slow_steps += 1
         if self._has_logged or self._num_slow_steps < 3 + self._num_steps // 4:
             return
         self._has_logged = True
-        if weight.numel() >= row_lookups.SMALL_TABLE:
-            _logger.info("%s: steps go over the whole table, because %s", self.name, reason)
+        _logger.info("%s: steps go over the whole table, because %s", self.name, reason)
 
 
 def settle(state: dict[str, Tensor]) -> None:

@@ -146,6 +146,8 @@ class Watched(Tensor):
 
     def detach(self) -> Tensor:
         """Do what `Tensor.detach` does. Two of its callers need a certain class of result."""
+        if torch.compiler.is_dynamo_compiling():
+            return torch.detach(self)
         caller = sys._getframe(1).f_code  # noqa: SLF001
         if caller is _compat.STATE_DICT_CODE:
             return self.whole("state_dict")
@@ -176,7 +178,7 @@ class Watched(Tensor):
                     one.waiting.use_whole(one, name)
             if name in READ_MEMORY and isinstance(args[0], Watched):
                 return function(args[0].memory().requires_grad_(args[0].requires_grad), *args[1:], **kwargs)
-            if all(issubclass(kind, Watched) for kind in types):
+            if all(kind is Tensor or issubclass(kind, Watched) for kind in types):
                 return function(*args, **kwargs)
             # Another class of tensor has a say, as it would beside a plain parameter.
             args, kwargs = replaced(Watched, lambda one: one.view_as(one), (args, kwargs))
@@ -252,8 +254,12 @@ def start_watching() -> object:
         "the lookups of a table that gradquorum.torch.sparsify has changed run outside the graph; for one graph, load "
         "the state_dict into a model that is not sparsified"
     )
-    for name in "__torch_function__", "__torch_dispatch__":
-        setattr(Watched, name, classmethod(_compat.disable_compiler(getattr(Watched, name).__func__, reason)))
+    for kind, name in (
+        (Watched, "__torch_function__"),
+        (Watched, "__torch_dispatch__"),
+        (TableGradient, "__torch_dispatch__"),
+    ):
+        setattr(kind, name, classmethod(_compat.disable_compiler(getattr(kind, name).__func__, reason)))
     return _compat.watch_data_assignments(_before_assignment)  # The cache keeps the registration alive.
 
 

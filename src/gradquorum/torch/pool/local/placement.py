@@ -24,7 +24,6 @@ from gradquorum.torch.pool.local.storages import SharedStorages
 from gradquorum.torch.pool.local.waiting import ChiefsRows, Places, SharedWaiting, workers_weight
 from gradquorum.torch.pool.pickling import set_attributes
 from gradquorum.torch.pool.placement import AbstractLink, AbstractPlacement, write_error
-from gradquorum.torch.weights import row_lookups
 from gradquorum.torch.weights.gradients import KeyedGradient, TableGradient, as_slices, has_rows
 from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
@@ -75,7 +74,7 @@ class SharedPlacement(AbstractPlacement):
                     one.dtype, None, "SUM"
                 )  # with a shape, a take would make zeros if it had none
         for name, one in self._waiting.weights.items():
-            if name in members and one.numel() >= row_lookups.SMALL_TABLE:
+            if name in members:
                 members[name + _ROWS] = sparse_spec(one, one.dtype, "SUM")
         if self._group is not None and self._group.members != members:
             self._group.close(for_all=True)
