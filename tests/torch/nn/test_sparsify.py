@@ -328,7 +328,7 @@ def process_group(monkeypatch):
 TOOLS = {
     "compile": lambda model: torch.compile(model, backend="aot_eager"),
     "inductor": pytest.param(torch.compile, marks=pytest.mark.soak),
-    "export": lambda model: torch.export.export(model, (IDS,)).module(),
+    "export": lambda model: torch.export.export(model, (IDS,), strict=False).module(),
     "script": torch.jit.script,
     "trace": lambda model: torch.jit.trace(model, IDS),
     "fx": torch.fx.symbolic_trace,
