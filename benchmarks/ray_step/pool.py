@@ -21,8 +21,7 @@ from gradquorum.ray import Target
 
 def loss_of(model: Any, batch: tuple[torch.Tensor, ...]) -> torch.Tensor:
     users, items, labels = batch
-    with gq.torch.fetch(model, {model.user: users, model.item: items}):
-        logits = (model.user(users) * model.item(items)).sum(1)
+    logits = (model.user(users) * model.item(items)).sum(1)
     return torch.nn.functional.binary_cross_entropy_with_logits(logits, labels)
 
 

@@ -9,11 +9,11 @@ from hypothesis import strategies as st
 from gradquorum.pool.schedule import Death, Schedule
 
 
-def warmed_up(num_workers):
-    """Return a schedule whose workers are prepared, and have each run a batch in one second."""
-    schedule = Schedule(num_workers)
+def warmed_up(num_workers, max_slots=1, seconds=1):
+    """Return a schedule whose workers are prepared, and have each run a batch in so many seconds."""
+    schedule = Schedule(num_workers, max_slots)
     schedule.begin(num_workers, 0)
-    for now in (0, 1):
+    for now in (0, seconds):
         for worker, _ in schedule.hand_out(0):
             schedule.answered(worker, now)
     assert schedule.is_complete
@@ -24,10 +24,10 @@ def test_worker_is_prepared_before_its_first_slot_and_after_each_new_job():
     schedule = Schedule(2)
     schedule.begin(3, 0)
     assert schedule.hand_out(0) == [(0, None), (1, None)]
-    assert schedule.answered(1, 1) is None
+    assert schedule.answered(1, 1) == []
     assert schedule.hand_out(1) == [(1, 0)]
     schedule.prepare_again()
-    assert (schedule.answered(0, 2), schedule.answered(1, 2)) == (None, 0)
+    assert (schedule.answered(0, 2), schedule.answered(1, 2)) == ([], [0])
     assert schedule.hand_out(2) == [(0, None), (1, None)]
 
 
@@ -36,12 +36,12 @@ def test_late_batch_goes_to_an_idle_worker_after_twice_the_median_and_the_first_
     schedule.begin(2, 10)
     assert schedule.hand_out(10) == [(0, 0), (1, 1)]
     assert schedule.wake_at() == math.inf  # nobody could repeat one
-    assert schedule.answered(1, 11) == 1
+    assert schedule.answered(1, 11) == [1]
     assert (schedule.hand_out(12), schedule.wake_at()) == ([], pytest.approx(12.002))
     assert schedule.hand_out(12.002) == [(1, 0)]
-    assert (schedule.answered(1, 13), schedule.is_complete) == (0, True)
+    assert (schedule.answered(1, 13), schedule.is_complete) == ([0], True)
     schedule.begin(1, 13)
-    assert (schedule.is_awaited(0), schedule.answered(0, 14), schedule.is_complete) == (False, None, False)
+    assert (schedule.is_awaited(0), schedule.answered(0, 14), schedule.is_complete) == (False, [], False)
     assert [(one.batches, one.repeats) for one in schedule.stats().values()] == [(1, 0), (3, 1)]
 
 
@@ -115,30 +115,73 @@ def test_worker_that_never_gets_ready_is_given_up():
     assert [schedule.hand_out(0) and schedule.replaced(0, has_died=True) for _ in range(3)] == [None, None, Death(None)]
 
 
-@given(st.integers(1, 4), st.lists(st.tuples(st.sampled_from("aaaawdfj"), st.integers(0, 3)), max_size=60))
-def test_each_slot_gets_one_result_whatever_happens(num_workers, events):
-    schedule, busy, now, results = Schedule(num_workers), {}, 0, []
-    schedule.begin(3, now)
-    for event, which in [*events, *[("a", 0)] * 20]:
-        for worker, slot in schedule.hand_out(now):
+@given(
+    st.integers(1, 4),
+    st.integers(1, 3),
+    st.lists(st.tuples(st.sampled_from("aaaawdfj"), st.integers(0, 3)), max_size=60),
+)
+def test_each_slot_gets_one_result_whatever_happens(num_workers, max_slots, events):
+    schedule, busy, now, results = warmed_up(num_workers, max_slots, 0.1), {}, 0, []
+    schedule.begin(7, now)
+    for event, which in [*events, *[("a", 0)] * 40]:
+        for worker, _ in schedule.hand_out(now):
             assert worker not in busy
-            busy[worker] = slot
+            busy[worker] = schedule.slots_of(worker)
         assert busy or schedule.is_complete
         now += 10 if event == "w" else 0.1
         worker = list(busy)[which % len(busy)] if busy else None
         if event == "j":
             schedule.prepare_again()
         elif event == "a" and busy:
-            slot = busy.pop(worker)
-            if schedule.answered(worker, now) is not None:
-                results.append(slot)
-        elif event == "f" and busy and not schedule.is_awaited(worker):
+            run = busy.pop(worker)[: which + 1]
+            done = schedule.answered(worker, now, num_results=len(run))
+            assert set(done) <= set(run)
+            results += done
+        elif event == "f" and busy:
             del busy[worker]
             schedule.answered(worker, now, has_failed=True)
         elif event == "d":
             busy.pop(which % num_workers, None)
             schedule.replaced(which % num_workers, has_died=True)
-    assert sorted(results) == [0, 1, 2]
+    assert sorted(results) == list(range(7))
+
+
+def handed_out(schedule, now):
+    return {worker: schedule.slots_of(worker) for worker, _ in schedule.hand_out(now)}
+
+
+@pytest.mark.parametrize(
+    ("seconds", "num_slots", "size"), [(0.1, 2, 1), (0.1, 8, 4), (0.1, 40, 8), (0.5, 8, 2), (2, 8, 1)]
+)
+def test_short_batches_are_handed_out_together(seconds, num_slots, size):
+    schedule = warmed_up(2, 8, seconds)
+    schedule.begin(num_slots, 0)
+    assert [len(slots) for slots in handed_out(schedule, 0).values()] == [size, size]
+
+
+def test_batches_of_a_late_worker_go_to_others_singly_and_it_then_gets_fewer():
+    schedule = warmed_up(3, 8, 0.1)
+    schedule.begin(6, 0)
+    assert handed_out(schedule, 0) == {0: (0, 1), 1: (2, 3), 2: (4, 5)}
+    assert [schedule.answered(worker, 0.2, num_results=2) for worker in (1, 2)] == [[2, 3], [4, 5]]
+    assert (handed_out(schedule, 0.4), handed_out(schedule, 0.41)) == ({}, {1: (0,), 2: (1,)})
+    assert (schedule.answered(1, 0.5), schedule.hung(1000)) == ([0], [])
+    assert (schedule.answered(0, 0.5, num_results=2), schedule.answered(2, 0.5)) == ([1], [])
+    schedule.begin(6, 1)
+    assert handed_out(schedule, 1) == {1: (0, 1), 0: (2,), 2: (3, 4)}
+
+
+def test_batch_that_kills_is_told_from_those_that_were_handed_out_with_it():
+    schedule = warmed_up(1, 8, 0.1)
+    schedule.begin(3, 0)
+    assert schedule.slots_of(run_slot(schedule)) == (0, 1, 2)
+    verdicts = [schedule.replaced(0, has_died=True)]
+    while verdicts[-1] is None:
+        if 1 in schedule.slots_of(run_slot(schedule)):
+            verdicts.append(schedule.replaced(0, has_died=True))
+        else:
+            schedule.answered(0, 0)
+    assert verdicts == [None, None, Death(1)]
 
 
 @pytest.mark.parametrize(("first_seconds", "later_seconds", "restarts"), [(12, 12, 1), (100, 100, 1), (0.25, 30, 3)])

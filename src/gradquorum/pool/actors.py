@@ -26,10 +26,12 @@ class _Actor:
 
     def handle(self, num_pieces: int, *contents: bytes) -> bytes:
         """Put a request together again. Ray has replaced references by their objects."""
-        task, program, has_job, keys = decode(b"".join(contents[:num_pieces]))
+        task, further, program, has_job, keys = decode(b"".join(contents[:num_pieces]))
         parcels = [Parcel(content) for content in contents[num_pieces:]]
         job = parcels.pop() if has_job else None
-        answer = self._worker.handle_remotely(Request(job, dict(zip(keys, parcels, strict=True)), task, program))
+        answer = self._worker.handle_remotely(
+            Request(job, dict(zip(keys, parcels, strict=True)), task, program, further)
+        )
         if os.getppid() != self._raylet:
             # Its node is dead, and Ray has not ended it yet. The errors that this causes must not end the loop.
             os._exit(1)
@@ -38,6 +40,8 @@ class _Actor:
 
 class ActorCrew(AbstractCrew):
     """Makes an actor for each worker. They end with the process that has made them."""
+
+    max_tasks = 8
 
     def __init__(self, options: Mapping[str, Any], environment: Mapping[str, str] | None = None) -> None:
         self._ray = connected_ray()
@@ -72,7 +76,7 @@ class ActorCrew(AbstractCrew):
 
     def send(self, worker: int, request: Request) -> None:
         self._check()
-        head = encode((request.task, request.program, request.job is not None, list(request.parcels)))
+        head = encode((request.task, request.further, request.program, request.job is not None, list(request.parcels)))
         size = _SMALL_BYTES if len(head) <= _MAX_PIECES * _SMALL_BYTES else len(head)
         pieces = [head[start : start + size] for start in range(0, len(head), size)]
         contents = [self._shared(parcel) for parcel in (*request.parcels.values(), request.job) if parcel is not None]

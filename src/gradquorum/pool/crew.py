@@ -18,6 +18,8 @@ class AbstractCrew(ABC):
 
     is_inline = False
     """Whether they run in this process."""
+    max_tasks = 1
+    """The most tasks in one request. More than one pay only where a message is expensive."""
 
     @abstractmethod
     def start(self, worker: int) -> None:

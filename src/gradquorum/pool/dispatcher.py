@@ -43,7 +43,7 @@ class _Holdings:
         self.sources: dict[str, Source] = {}
         self.spoiled: set[Hashable] = set()
         self.task: Task | None = None
-        """The one that it has not answered yet."""
+        """The first one that it has not answered yet."""
 
 
 class _StepFailed(Exception):
@@ -58,7 +58,8 @@ class Dispatcher:
         self._clock: Callable[[], float] = monotonic
         if not crew.is_inline:  # The time for which the chief is stopped counts against no worker and no timeout.
             self._clock = RunningClock(2 * _POLL_SECONDS)
-        self._schedule, self._holdings = Schedule(num_workers), [_Holdings() for _ in range(num_workers)]
+        self._schedule = Schedule(num_workers, crew.max_tasks)
+        self._holdings = [_Holdings() for _ in range(num_workers)]
         self._job: Parcel | None = None
         self._program = Original()
         self._is_settled = True
@@ -148,7 +149,8 @@ class Dispatcher:
             parcels = {key: one for key, one in wanted.items() if has.parcels.get(key) is not one or key in has.spoiled}
             has.parcels |= parcels
             has.spoiled, has.task = set(), plan.tasks[slot]._replace(is_suspect=self._schedule.is_suspect(slot))
-        self.crew.send(worker, Request(job, parcels, has.task, outline))
+        further = [plan.tasks[one] for one in self._schedule.slots_of(worker)[1:]]
+        self.crew.send(worker, Request(job, parcels, has.task, outline, further))
 
     def _listen(self, seconds: float, plan: Plan | None, results: dict[int, bytes]) -> None:
         """Take in what happens within so many seconds. Without a plan, failures are of no step."""
@@ -174,18 +176,26 @@ class Dispatcher:
         if answer.survey is not None or answer.starts_over:
             self._continue(worker, answer, plan)
             return None
-        task, has.task = has.task, None
+        has.task = None
         has.spoiled.update(answer.spoiled)
-        slot = self._schedule.answered(worker, self._clock(), has_failed=failure is not None)
-        if slot is not None and answer.result is not None:
-            results[slot] = answer.result
+        answers = dict(zip(self._schedule.slots_of(worker), [*answer.earlier, answer], strict=False))
+        last = next(reversed(answers), None)
+        if last is not None:  # A failure is that of the last batch that was run.
+            is_awaited = last in self._schedule.awaited_slots(worker)
+        done = self._schedule.answered(worker, self._clock(), num_results=len(answers), has_failed=failure is not None)
+        for slot in done:
+            if (result := answers[slot].result) is not None:
+                results[slot] = result
         if failure is None:
             return None
         has.job = None
         if plan is None or not is_awaited:
             return None
         error = failure.rebuild() if isinstance(failure, Failure) else failure
-        error.add_note(f"raised by worker {worker} of the pool" + (f", for {plan.describe(task.slot)}" if task else ""))
+        note = f"raised by worker {worker} of the pool"
+        if last is not None:
+            note += f", for {plan.describe(last)}"
+        error.add_note(note)
         return error
 
     def _continue(self, worker: int, answer: Answer, plan: Plan | None) -> None:
@@ -222,8 +232,14 @@ class Dispatcher:
     def _awaited(self, plan: Plan) -> str:
         if not self._schedule.is_under_way:
             return "a worker to be ready; on Ray, see whether the cluster has the resources of worker_options"
-        first, *others = self._schedule.open_slots
-        return plan.describe(first) + (f" and {len(others)} more" if others else "")
+        # Any of the batches that a worker was given together may be the one that holds it up.
+        slots = self._schedule.open_slots
+        held = map(self._schedule.awaited_slots, range(len(self._holdings)))
+        named = min((some for some in held if slots[0] in some), key=len, default=slots[:1])
+        words = ", ".join(map(plan.describe, named))
+        if len(slots) > len(named):
+            words += f" and {len(slots) - len(named)} more"
+        return words
 
     def _time_out(self, plan: Plan, timeout: float) -> None:
         need = len(plan.tasks)

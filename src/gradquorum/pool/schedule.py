@@ -14,6 +14,8 @@ _FIRST_PATIENCE = 5.0
 """Seconds after which a batch is repeated, while none has been timed."""
 _SLACK = 0.002
 """Seconds added to the patience: short batches vary by more than their length."""
+_JOINED_SECONDS = 1.0
+"""Batches are handed out together up to this total time. Beyond it, an even load matters more than fewer calls."""
 _HUNG_SECONDS = 10.0
 _PREPARE_SECONDS = 600.0
 
@@ -41,8 +43,8 @@ class Death(NamedTuple):
 
 
 class _Work(NamedTuple):
-    slot: int | None
-    """None while the worker is being prepared."""
+    slots: tuple[int, ...]
+    """Empty while the worker is being prepared."""
     began: float
     serial: int
     """Of the step, or for a preparation of the job."""
@@ -51,10 +53,12 @@ class _Work(NamedTuple):
 class Schedule:
     """Hands the *slots* of one step at a time to workers, until each has a result. Times are seconds of any one clock.
 
-    A worker is *prepared* before it gets a slot: it receives the job, and shows that it is alive.
+    A worker is *prepared* before it gets a slot: it receives the job, and shows that it is alive. It gets up to
+    `max_slots` at once. A slot that has been tried before goes alone, so that a bad batch holds no others up again.
     """
 
-    def __init__(self, num_workers: int) -> None:
+    def __init__(self, num_workers: int, max_slots: int = 1) -> None:
+        self._max_slots = max_slots
         self._idle = deque[int]()
         self._unprepared = deque(range(num_workers))
         """Idle, too."""
@@ -69,7 +73,7 @@ class Schedule:
         self._batches, self._repeats, self._restarts = Counter[int](), Counter[int](), Counter[int]()
         self._early_deaths = Counter[int]()
         self._longest = 0.0
-        """The time of the slowest batch ever. A new worker may need as long again, for example to compile."""
+        """The time of the slowest request ever. A new worker may need as long again, for example to compile."""
         self._hangs = Counter[int]()
         """How often each worker has been replaced as hung since its last result. Each time doubles its limit."""
         self._open: dict[int, set[int]] = {}
@@ -116,7 +120,19 @@ class Schedule:
         self._repeat_at: list[tuple[float, int, int]] = []
         """A heap of moments, each with a slot and the number of its last try."""
         self._tries, self._deaths = Counter[int](), Counter[int]()
-        self._patience = 2 * statistics.median(self._times) + _SLACK if self._times else _FIRST_PATIENCE
+        self._usual = math.inf
+        """The median time of a batch."""
+        self._patience = _FIRST_PATIENCE
+        if self._times:
+            self._usual = statistics.median(self._times)
+            self._patience = 2 * self._usual * self._share() + _SLACK
+
+    def _share(self) -> int:
+        """Return how many of the waiting slots one worker should get at once."""
+        share = min(math.ceil(len(self._waiting) / len(self._jobs)), self._max_slots)
+        if share > 1 and share * self._usual > _JOINED_SECONDS:
+            share = int(_JOINED_SECONDS / self._usual)
+        return max(share, 1)
 
     def _write_off(self, workers: set[int], now: float) -> None:
         for worker in workers:
@@ -124,25 +140,42 @@ class Schedule:
             self._hung_at[worker] = now + limit * 2 ** self._hangs[worker]
 
     def hand_out(self, now: float) -> list[tuple[int, int | None]]:
-        """Return workers, each with the slot that it is to run now, or with None if it is to be prepared."""
+        """Return workers, each with the first slot that it is to run now, or with None if it is to be prepared."""
         given: list[tuple[int, int | None]] = []
-        while self._idle and (slot := self._next_slot(now)) is not None:
+        share = self._share()
+        while self._idle and (first := self._next_slot(now)) is not None:
             worker = self._idle.popleft()
-            self._working[worker] = _Work(slot, now, self._step)
-            self._open[slot].add(worker)
-            self._repeats[worker] += slot in self._tries
-            # Twice as long each time, so that a batch that is merely long does not take all workers.
-            heapq.heappush(
-                self._repeat_at, (now + self._patience * 2 ** self._tries[slot], slot, self._tries[slot] + 1)
-            )
-            self._tries[slot] += 1
-            given.append((worker, slot))
+            slots = self._with_further(first, worker, share)
+            self._working[worker] = _Work(slots, now, self._step)
+            for slot in slots:
+                self._open[slot].add(worker)
+                self._repeats[worker] += self._tries[slot] > 0
+                # Twice as long each time, so that a batch that is merely long does not take all workers.
+                moment = now + self._patience * 2 ** self._tries[slot]
+                self._tries[slot] += 1
+                heapq.heappush(self._repeat_at, (moment, slot, self._tries[slot]))
+            given.append((worker, first))
         while self._unprepared:
             worker = self._unprepared.popleft()
-            self._working[worker], self._hung_at[worker] = _Work(None, now, self._job), now + _PREPARE_SECONDS
+            self._working[worker], self._hung_at[worker] = _Work((), now, self._job), now + _PREPARE_SECONDS
             self._jobs[worker] = self._job
             given.append((worker, None))
         return given
+
+    def slots_of(self, worker: int) -> tuple[int, ...]:
+        """Return all the slots that a busy worker was handed, in the order in which it runs them."""
+        return self._working[worker].slots
+
+    def _with_further(self, first: int, worker: int, share: int) -> tuple[int, ...]:
+        """Take waiting slots to go with one. A slow worker gets fewer."""
+        if share == 1 or self._tries[first]:
+            return (first,)
+        if self._own_times[worker] and (own := statistics.median(self._own_times[worker])) > self._usual:
+            share = math.ceil(share * self._usual / own)
+        slots = [first]
+        while len(slots) < share and self._waiting and not self._tries[self._waiting[0]]:
+            slots.append(self._waiting.popleft())
+        return tuple(slots)
 
     def _next_slot(self, now: float) -> int | None:
         if self._waiting:
@@ -172,35 +205,51 @@ class Schedule:
     def is_awaited(self, worker: int) -> bool:
         """Tell whether a worker's answer matters: it is for an open slot, or its preparation for the present job."""
         work = self._working[worker]
-        if work.slot is None:
+        if not work.slots:
             return work.serial == self._job
-        return work.serial == self._step and work.slot in self._open
+        return bool(self.awaited_slots(worker))
 
-    def answered(self, worker: int, now: float, *, has_failed: bool = False) -> int | None:
-        """Take note of an answer, and return the slot whose result it is, if it is the first."""
-        is_awaited, work = self.is_awaited(worker), self._working.pop(worker)
+    def awaited_slots(self, worker: int) -> list[int]:
+        """Return those slots of a worker that have no result yet."""
+        work = self._working.get(worker)
+        if work is None or work.serial != self._step:
+            return []
+        return [slot for slot in work.slots if slot in self._open]
+
+    def answered(self, worker: int, now: float, *, num_results: int = 1, has_failed: bool = False) -> list[int]:
+        """Take note of an answer with the results of a worker's first slots. Return the slots that had none before."""
+        awaited = self.awaited_slots(worker)
+        work = self._working.pop(worker)
         self._hung_at.pop(worker, None)
         (self._idle if self._jobs[worker] == self._job and not has_failed else self._unprepared).append(worker)
-        if work.slot is None:
-            return None
-        if is_awaited:
-            self._open[work.slot].remove(worker)
-        if has_failed:
-            return None
+        if has_failed or not work.slots:
+            self._take_back(worker, awaited)
+            return []
         self._early_deaths.clear()
         self._hangs[worker] = 0
         self._longest = max(self._longest, now - work.began)
-        self._times.append(now - work.began)
-        self._own_times[worker].append(now - work.began)
-        if not is_awaited:
-            return None
-        self._write_off(self._open.pop(work.slot), now)
-        self._batches[worker] += 1
-        return work.slot
+        for times in self._times, self._own_times[worker]:
+            times.extend([(now - work.began) / num_results] * num_results)
+        done = [slot for slot in awaited if slot in work.slots[:num_results]]
+        for slot in done:
+            others = self._open.pop(slot) - {worker}
+            self._write_off({other for other in others if not self.is_awaited(other)}, now)
+        untried = awaited[len(done) :]
+        self._take_back(worker, untried)
+        self._tries.subtract(slot for slot in untried if not self._open[slot])
+        self._batches[worker] += len(done)
+        return done
+
+    def _take_back(self, worker: int, slots: list[int]) -> None:
+        """Let open slots wait again, unless another worker has them too."""
+        for slot in slots:
+            self._open[slot].remove(worker)
+            if not self._open[slot]:
+                self._waiting.append(slot)
 
     def replaced(self, worker: int, *, has_died: bool) -> Death | None:
         """Take note that a new worker has the number of one that died or was stopped; return a reason to give up."""
-        is_awaited = worker in self._working and self.is_awaited(worker)
+        awaited = self.awaited_slots(worker)
         work = self._working.pop(worker, None)
         if self._hung_at.pop(worker, None) is not None and not has_died:
             self._hangs[worker] += 1
@@ -211,19 +260,15 @@ class Schedule:
             self._idle.remove(worker)
         if worker not in self._unprepared:
             self._unprepared.append(worker)
-        if work is not None and work.slot is None and has_died:
+        if work is not None and not work.slots and has_died:
             self._early_deaths[worker] += 1
             if self._early_deaths[worker] >= MAX_DEATHS:
                 self._early_deaths.clear()
                 return Death(None)
-        if work is None or work.slot is None or not is_awaited:
-            return None
-        self._open[work.slot].remove(worker)
-        if not self._open[work.slot]:
-            self._waiting.append(work.slot)
+        self._take_back(worker, awaited)
         if has_died:
-            self._deaths[work.slot] += 1
-        return Death(work.slot) if self._deaths[work.slot] >= MAX_DEATHS else None
+            self._deaths.update(awaited)
+        return next((Death(slot) for slot in awaited if self._deaths[slot] >= MAX_DEATHS), None)
 
     def start_over(self) -> None:
         """Forget all work: each worker has been replaced."""

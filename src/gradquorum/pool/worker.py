@@ -68,6 +68,8 @@ class Request(NamedTuple):
     task: Task | None
     program: Outline | Update | None = None
     """An outline comes with a job. An update comes alone, and continues the request that a survey has answered."""
+    further: Sequence[Task] = ()
+    """More tasks of the same step. The worker may stop before any of them."""
 
 
 class WorkerTraceback(Exception):
@@ -124,6 +126,8 @@ class Answer(NamedTuple):
     """Whether the task was stopped by a `LateImport`, and must be sent again with its job."""
     sources: dict[str, Source] | None = None
     """The sources of modules that the worker has imported, and the chief has not."""
+    earlier: Sequence[Answer] = ()
+    """The answers to the request's tasks before this one. After a failure their gradients may not have been offered."""
 
 
 class AbstractJob(ABC):
@@ -140,6 +144,10 @@ class AbstractJob(ABC):
     def reusable(self) -> object:
         """Return what must stay alive until the next job is loaded, for that job to reuse. The rest is freed before."""
         return None
+
+    def together(self, tasks: Sequence[Task]) -> contextlib.AbstractContextManager[int]:
+        """Surround the tasks of one request, and yield how many of them may be run. Offers may wait for its end."""
+        return contextlib.nullcontext(len(tasks))
 
     @abstractmethod
     def run(self, task: Task) -> Answer:
@@ -158,6 +166,8 @@ class Worker:
         self._waiting: Request | None = None
         """The request whose job is being loaded."""
         self._load_error: Exception | None = None
+        self._earlier: list[Answer] = []
+        """The answers to the tasks of this request before the present one."""
         self._num_modules = 0
         self._garbage_bytes = 0
         self._is_remote = False
@@ -171,7 +181,9 @@ class Worker:
         except LateImport:
             return Answer(starts_over=True)
         except BaseException as error:
-            return Answer(failure=error)
+            return Answer(failure=error, earlier=self._earlier)
+        finally:
+            self._earlier = []
 
     def _run(self, request: Request) -> Answer:
         with IMPORTER.watching(self._program.unsurveyed):
@@ -179,8 +191,18 @@ class Worker:
                 self._job.receive(key, parcel.content)
             if request.task is None:
                 return Answer()
-            answer: Answer = self._job.run(request.task)
-        return answer
+            with self._job.together([request.task, *request.further]) as num_tasks:
+                answer: Answer = self._job.run(request.task)
+                for task in request.further[: num_tasks - 1]:
+                    # Each task must begin with the chief's state. What is lacking comes with the next request.
+                    if any(key not in request.parcels for key in answer.spoiled):
+                        break
+                    for key, parcel in request.parcels.items():
+                        if key in answer.spoiled:
+                            self._job.receive(key, parcel.content)
+                    self._earlier.append(answer)
+                    answer = self._job.run(task)
+        return answer._replace(earlier=self._earlier)
 
     def _prepare(self, request: Request) -> Answer:
         """Load a job or take an update in. Once the program is the chief's, do the rest of the job's request."""

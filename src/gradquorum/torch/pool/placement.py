@@ -19,6 +19,10 @@ class AbstractLink(ABC):
         """Take in a parcel of the placement."""
         raise AssertionError(f"this placement has no parcel {key!r}")
 
+    def together(self, batches: Sequence[object]) -> contextlib.AbstractContextManager[None]:
+        """Surround the batches of one request, which are computed in this order. Offers may wait for its end."""
+        return contextlib.nullcontext()
+
     @abstractmethod
     def computing(self, parameters: Mapping[str, Any], trace_writes: bool) -> contextlib.AbstractContextManager[None]:
         """Surround a batch, and raise `write_error` if it has written to a parameter behind autograd's back.

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -85,6 +86,8 @@ class Job(AbstractJob):
         self._known, self._state = model.known(), ModelState(model.modules, list(model.parameters.values()))
         self._autocast_dtype, self._is_first = None, True
         self._is_last_step = False
+        self._batches: dict[int, object] = {}
+        """The batches that have been unpacked ahead of their turn, by slot."""
         if num_threads is not None:
             torch.set_num_threads(num_threads)
 
@@ -108,9 +111,18 @@ class Job(AbstractJob):
                 self._state.set(key, value.value, first)
             self._state.accept(key)
 
+    @contextlib.contextmanager
+    def together(self, tasks: Sequence[Task]) -> Iterator[int]:
+        self._batches = {tasks[0].slot: unpack(tasks[0].batch)[0]}
+        with contextlib.suppress(Exception):  # It is raised, for the right batch, when that is a request's first.
+            for task in tasks[1:]:
+                [self._batches[task.slot]] = unpack(task.batch)
+        with self._link.together(list(self._batches.values())):
+            yield len(self._batches)
+
     def run(self, task: Task) -> Answer:
         parameters, before = self._model.parameters, self._identities()
-        [batch] = unpack(task.batch)
+        batch = self._batches.pop(task.slot)
         trace_writes = self._is_first or task.is_suspect or self._is_inline
         with self._link.computing(parameters, trace_writes), seeded(task, restores=self._is_inline):
             loss, output = self._backward(batch, task.weight)

@@ -6,13 +6,16 @@ The embedding itself stays as it is, with its class and its hooks: the weight an
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NoReturn, Protocol, Self
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch.nn import functional
 
 from gradquorum.api.parameters import Parameters
+from gradquorum.core.engine.records import IdGroups
 from gradquorum.core.errors import ClosedError, DeadlineExceededError, InvalidArgumentError, UnavailableError
 from gradquorum.torch import _compat
 from gradquorum.torch._compat import unguarded
@@ -41,12 +44,14 @@ class ShardedWeight(TableWeight):
     Attributes:
         table_round: in the chief, what knows the gradient that the workers have sent to the shards.
         passes_for_meta: whether a `state_dict` may have a tensor on ``meta`` for it.
+        find_ahead: in a worker, groups the ids of a member, and returns their rows too if it has fetched them.
     """
 
-    OWN_ATTRIBUTES = (*TableWeight.OWN_ATTRIBUTES, "table_round", "passes_for_meta")
+    OWN_ATTRIBUTES = (*TableWeight.OWN_ATTRIBUTES, "table_round", "passes_for_meta", "find_ahead")
 
     table_round: _Round | None = None
     passes_for_meta = False
+    find_ahead: Callable[[str, NDArray[np.int64]], tuple[IdGroups, NDArray[Any] | None]] | None = None
 
     @property
     def grad(self) -> Any:
@@ -72,6 +77,14 @@ class ShardedWeight(TableWeight):
             self.table_round.make_steps()
         with reporting_deaths():
             yield self.params
+
+    def _find(self, ids: NDArray[np.int64], draws_missing: bool) -> tuple[IdGroups, NDArray[Any]]:
+        if self.find_ahead is None or self.fetched is not None or not draws_missing or not len(ids):
+            return super()._find(ids, draws_missing)
+        groups, rows = self.find_ahead(self.member, ids)
+        if rows is None:
+            rows = self.read_rows(groups.distinct, draws_missing)
+        return groups, rows
 
     def check_may_be_left_out(self, what: str) -> None:
         self.refuse(what)

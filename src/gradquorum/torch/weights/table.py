@@ -98,10 +98,10 @@ class AbstractTableWeight(MemberWeight):
         groups = get_engine().group_ids(ids)
         if not len(ids):
             return groups, np.empty((0, self.table.shape[1]), self.table.dtype)
-        if fetched is not None and len(known := fetched.groups.distinct):
-            places = known.searchsorted(groups.distinct)
-            if np.array_equal(known.take(places, mode="clip"), groups.distinct):
-                return groups, fetched.rows.take(places, axis=0)
+        if fetched is not None:
+            rows = pick_rows(fetched.groups.distinct, fetched.rows, groups.distinct)
+            if rows is not None:
+                return groups, rows
         return groups, self.read_rows(groups.distinct, draws_missing)
 
     @classmethod
@@ -214,6 +214,14 @@ class _Rows(torch.autograd.Function):
         if table.is_keyed:
             return KeyedGradient(ids, grad.detach().to(device)), None, None, None
         return as_sparse(ids, grad, table.shape).to(device), None, None, None
+
+
+def pick_rows(known: NDArray[np.int64], rows: NDArray[Any], ids: NDArray[np.int64]) -> NDArray[Any] | None:
+    """Return copies of the rows of some ids, given the rows of ascending known ids; None if one is not known."""
+    places = known.searchsorted(ids)
+    if len(known) and np.array_equal(known.take(places, mode="clip"), ids):
+        return rows.take(places, axis=0)
+    return None
 
 
 def empty_like_table(table: TableSpec) -> Any:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
 from collections.abc import Sequence
 from typing import Any
@@ -58,6 +59,40 @@ class Sender:
                 unless `outcome_known` is False.
         """
         return self.call_with_retry(self.prepare(gradients, options), threading.get_ident())
+
+    def apply_together(self, offers: Sequence[tuple[CheckedGradient, ApplyOptions]]) -> None:
+        """Offer the gradients of several workers with the calls of one. Raises like `apply`.
+
+        If anything goes wrong, each is offered again alone. So the round must refuse a worker's second gradient.
+        """
+        prepared = [self.prepare(*offer) for offer in offers]
+        thread = threading.get_ident()
+        if len(prepared) == 1 or not self._try_together(prepared, thread):
+            for one in prepared:
+                self.call_with_retry(self.renewed(one), thread)
+
+    def _try_together(self, prepared: Sequence[Prepared], thread: int) -> bool:
+        """Make one attempt, and return whether all gradients were judged."""
+        from ray.exceptions import RayError
+
+        seen = self._client.incarnation
+        with contextlib.suppress(RayError, GradQuorumError):
+            call = self.send_together(seen, prepared, [])
+            if call is not None and not isinstance(packed := self._client.get(call), Void):
+                answers = zip(prepared, unpack_judged(packed), strict=True)
+                receipts = [self.receipt(one.options, judged, thread, seen) for one, judged in answers]
+                return not any(isinstance(receipt, Void) for receipt in receipts)
+        return False
+
+    def send_together(self, seen: int, prepared: Sequence[Prepared], held: list[Any]) -> OfferCall | None:
+        """Like `send`, but return None if they must go singly, so that losses are reported before they count."""
+        workers = [one.options.worker for one in prepared]
+        if any(self._client.in_flight.has_unreported(worker) for worker in workers):
+            return None
+        for worker in workers:
+            if worker is not None:
+                self._client.join(worker)
+        return self.send(seen, prepared, held)
 
     def call_with_retry(self, prepared: Prepared, thread: int) -> ApplyReceipt:
         """Offer a prepared gradient on behalf of `thread`, retrying after a rollback. Raises like `apply`."""

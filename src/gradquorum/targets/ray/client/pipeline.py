@@ -104,14 +104,8 @@ class SubmittingTarget:
 
     def _send(self, batch: list[_Submitted]) -> _Sent:
         seen, call, held = self._client.incarnation, None, list[Any]()
-        workers = [one.prepared.options.worker for one in batch]
-        if any(self._client.in_flight.has_unreported(worker) for worker in workers):
-            return batch, seen, None, held  # sent singly, so that losses are reported before anything newer counts
         with contextlib.suppress(Exception):  # they are then sent singly, and each gets its own error
-            for worker in workers:
-                if worker is not None:
-                    self._client.join(worker)
-            call = self._sender.send(seen, [one.prepared for one in batch], held)
+            call = self._sender.send_together(seen, [one.prepared for one in batch], held)
         return batch, seen, call, held
 
     def _finish(self, batch: list[_Submitted], seen: int, call: OfferCall | None, held: list[Any]) -> None:

@@ -7,7 +7,7 @@ import contextlib
 import functools
 import threading
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar, cast
 
 import numpy as np
@@ -115,6 +115,11 @@ class RayTarget(AbstractTarget):
                     raise InvalidArgumentError(gradient.late_error)
         self.check_open()
         return self._sender.apply(gradients, options)
+
+    def apply_together(self, offers: Sequence[tuple[CheckedGradient, ApplyOptions]]) -> None:
+        """Do what `Sender.apply_together` does."""
+        self.check_open()
+        self._sender.apply_together(offers)
 
     def apply_plain(self, indices: Any, values: Any, options: ApplyOptions) -> ApplyReceipt | None:
         member = self._members[0]

@@ -9,10 +9,12 @@ from typing import Any, cast
 import torch
 
 from gradquorum.api.groups import AccumulatorGroup
-from gradquorum.api.internal import target_of
+from gradquorum.api.internal import members_of, target_of
 from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.pool.group_pool import offer
+from gradquorum.core.inputs.slices import check_group
+from gradquorum.core.inputs.validation import CheckedGradient
+from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.pool.pickling import decode, encode
 from gradquorum.pool.worker import Parcel, Task
 from gradquorum.targets.ray.client.session import see_stamp
@@ -20,6 +22,7 @@ from gradquorum.targets.ray.client.target import RayTarget
 from gradquorum.targets.ray.options import Target
 from gradquorum.torch.pool.pickling import bytes_of
 from gradquorum.torch.pool.placement import AbstractLink, AbstractPlacement, write_error
+from gradquorum.torch.pool.ray.lookahead import Lookahead
 from gradquorum.torch.pool.ray.optimizers import check_optimizers
 from gradquorum.torch.pool.ray.tables import ShardedTables, choose_tables
 from gradquorum.torch.weights.gradients import as_slices
@@ -153,7 +156,13 @@ class _Bundle:
 
 class _Link(AbstractLink):
     def __init__(self, group: AccumulatorGroup | None, members: dict[str, str], bundles: dict[str, _Bundle]) -> None:
-        self._group, self._members, self._bundles = group, members, bundles
+        self._group = group
+        self._members = members
+        self._bundles = bundles
+        self._lookahead: Lookahead | None = None
+        self._batches: list[object] = []
+        """The present batch, and those that follow it in its request."""
+        self._offers: list[tuple[CheckedGradient, ApplyOptions]] = []
 
     def receive(self, key: Any, content: bytes) -> None:
         if key == _STAMP and self._group is not None:
@@ -162,8 +171,26 @@ class _Link(AbstractLink):
             self._bundles[key].write(content)
 
     @contextlib.contextmanager
+    def together(self, batches: Sequence[object]) -> Iterator[None]:
+        self._batches = list(batches)
+        try:
+            yield
+            if self._group is not None:
+                with reporting_deaths():
+                    cast(RayTarget, target_of(self._group)).apply_together(self._offers)
+        finally:
+            self._batches = []
+            self._offers = []
+            if self._lookahead is not None:
+                self._lookahead.forget_rows()
+
+    @contextlib.contextmanager
     def computing(self, parameters: Mapping[str, Any], trace_writes: bool) -> Iterator[None]:
-        yield
+        if self._lookahead is None:
+            self._lookahead = Lookahead({member: parameters[name] for name, member in self._members.items()})
+        with self._lookahead.serving(self._batches):
+            yield
+        del self._batches[0]
         for bundle in self._bundles.values():
             if (name := bundle.find_change()) is not None:
                 raise write_error(name)
@@ -172,6 +199,7 @@ class _Link(AbstractLink):
         """Return the names of the tables that the batch has reached."""
         reached = [name for name in self._members if name in gradients]
         if self._group is not None:
-            with reporting_deaths():
-                offer(self._group, {self._members[name]: as_slices(gradients.pop(name)) for name in reached}, task)
+            slices = {self._members[name]: as_slices(gradients.pop(name)) for name in reached}
+            options = ApplyOptions(task.local_step, task.slot, sequence=None, weight=1.0, lend=False, timeout=None)
+            self._offers.append((check_group(members_of(self._group), slices), options))
         return reached
