@@ -71,6 +71,8 @@ SIGNATURES = {
     "WorkerPool.apply": "self, gradient_of, batches, *, weight=None, prefetch=False, timeout=None",
     "Parameters.update": "self, num_required, *, timeout=None",
     "Parameters.assign": "self, name, ids, rows",
+    "Parameters.contains": "self, name, ids",
+    "Parameters.remove": "self, name, ids",
     "connect": "address, authkey=None",
     "attach": "shared_name, target=None",
     "SparseConditionalAccumulator": "dtype, shape=None, shared_name=None, name='sparse_conditional_accumulator',"
@@ -215,7 +217,20 @@ def test_public_object_has_a_docstring(path):
 
 
 SHOWN = {
-    "Parameters": ["assign", "close", "export", "export_rows", "load", "lookup", "num_rows", "save", "step", "update"],
+    "Parameters": [
+        "assign",
+        "close",
+        "contains",
+        "export",
+        "export_rows",
+        "load",
+        "lookup",
+        "num_rows",
+        "remove",
+        "save",
+        "step",
+        "update",
+    ],
     "Server": ["accumulator", "address", "close", "group"],
     "SyncReplicas": ["close", "closed", "group", "params", "run", "worker"],
 }

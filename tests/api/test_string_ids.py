@@ -47,6 +47,8 @@ def test_shape_is_kept(shape):
         (np.ma.array(["a", "b"], mask=[0, 1]), r"at \[1\], got None"),
         (np.arange(3), r"at \[0\], got 0; integers are ids already"),
         ([["a"], ["b", "c"]], "lists must have one length"),
+        pytest.param(np.array([17.0, 4.0]), "got 17.0; these are floats, .*dtype=str", id="T4"),
+        ([object()], "convert each object to a string"),
         (["\udc80"], "UTF-8 cannot hold it"),
         ({"a"}, "expected them in an order"),
     ],

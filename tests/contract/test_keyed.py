@@ -67,7 +67,8 @@ def as_dict(exported):
 
 
 ACTIONS = st.tuples(
-    st.sampled_from(["update"] * 6 + ["assign", "save", "load", "send"]), st.lists(st.sampled_from(IDS), max_size=12)
+    st.sampled_from(["update"] * 6 + ["assign", "remove", "save", "load", "send"]),
+    st.lists(st.sampled_from(IDS), max_size=12),
 )
 
 
@@ -89,6 +90,10 @@ def test_table_follows_a_dict_and_a_receiver_of_increments_follows_the_table(mak
                 elif action == "assign":
                     params.assign("emb", ids, np.repeat(np.arange(len(ids), dtype=float), 2).reshape(-1, 2))
                     plain.assign(ids)
+                elif action == "remove":
+                    params.remove("emb", ids)
+                    for id_ in ids:
+                        plain.ids.pop(id_, None), received.pop(id_, None)
                 elif action == "save":
                     params.save(tmp_path)
                     saved = pickle.dumps(plain)
@@ -106,6 +111,7 @@ def test_table_follows_a_dict_and_a_receiver_of_increments_follows_the_table(mak
                 rows = plain.rows()
                 expected = [rows[id_][0] if id_ in rows else plain.drawn(id_).tolist() for id_ in IDS]
                 assert params.lookup({"emb": IDS})["emb"].tolist() == expected
+                assert params.contains("emb", IDS).tolist() == [id_ in rows for id_ in IDS]
 
     check()
 
@@ -143,6 +149,17 @@ def test_lookup_adds_nothing_and_an_absent_id_reads_as_drawn_or_as_zeros(make, t
             assert reader.lookup({"emb": [[-5, 6]]})["emb"].tolist() == [[(first[0] - 1).tolist(), first[1].tolist()]]
             assert reader.lookup({"emb": 6}, missing="zeros")["emb"].tolist() == [0, 0]
             assert (reader.num_rows("emb"), reader.export_rows("emb").ids.tolist()) == (1, [-5])
+            assert [reader.contains("emb", ids).tolist() for ids in ([[6, -5]], -5, [])] == [[[False, True]], True, []]
+
+
+def test_removed_id_begins_anew_and_is_not_in_the_last_checkpoint(make, tmp_path):
+    with gq.Parameters(make.group(KEYED), Adagrad(1.0, 0, 0), admit_after=2, checkpoint=tmp_path) as params:
+        step(params, [1, 2]), step(params, [1, 2, 3])
+        params.remove("emb", [[1, 3], [1, 99]])
+        step(params, [1, 3]), step(params, [1])
+        params.save(tmp_path)
+        params.remove("emb", 2)
+    assert as_dict(gq.load_tables(tmp_path).export_rows("emb")) == {1: ([-1, -1], 4)}
 
 
 @pytest.mark.parametrize(
@@ -191,6 +208,9 @@ def test_checkpoint_brings_its_own_seed_and_distribution(make, tmp_path, target)
         (lambda params: params.assign("emb", None, np.ones((1, 2))), "has no size"),
         (lambda params: params.assign("emb", [1], np.ones((1, 3))), r"expected values of shape \[1, 2\]"),
         (lambda params: params.export_rows("fixed"), "expected a keyed member"),
+        (lambda params: params.contains("fixed", [1]), "expected a keyed member"),
+        (lambda params: params.remove("fixed", [1]), "expected a keyed member"),
+        (lambda params: params.remove("emb", None), "remove: emb: "),
         (lambda params: params.export_rows("emb", 0.5), "since"),
         (lambda params: params._group.apply({"fixed": ([-1], [[1.0, 1.0]])}), "negative"),
     ],

@@ -217,7 +217,7 @@ def test_assign_replaces_rows_and_copies_them(params):
     [
         (("emb", [0, 5], np.ones((2, 2))), "expected ids from 0 to 4, got 5"),
         (("emb", [0], np.ones(2)), r"expected values of shape \[1, 2\], got \[2\]"),
-        (("emb", None, np.ones((5, 2), np.float32)), "expected an array of float64, got float32"),
+        (("emb", None, np.ones((5, 2), np.complex64)), "float64.*complex64"),
         (("other", None, EMB), "got 'other'"),
     ],
 )

@@ -149,3 +149,26 @@ def test_giving_memory_back_needs_no_address_space(monkeypatch):
     monkeypatch.delattr(growing.GrowingFile, "_map")
     file.release(0)
     assert os.fstat(file.handle.descriptor).st_blocks * 512 < array.nbytes and not array.any()
+
+
+def test_removed_rows_are_overwritten_and_their_memory_is_used_again():
+    table = make()
+    for number in range(30):
+        update(table, ids := np.arange(500) + 500 * number, 3.0)
+        table.remove(ids)
+    assert table._index.slots.end == 501 and table._index._entries.end < 2000
+    assert not np.any(table._columns())
+
+
+def test_lookup_that_is_overtaken_by_a_removal_returns_no_row_of_another_id(monkeypatch):
+    table = make()
+    update(table, np.array([1]))
+
+    def overtaken(places):
+        monkeypatch.undo()
+        table.remove(np.array([1]))
+        update(table, np.array([2]))
+        return table._gather(places)
+
+    monkeypatch.setattr(table, "_gather", overtaken)
+    assert not table.lookup(np.array([1]), draws_missing=False).any()

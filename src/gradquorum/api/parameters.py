@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Literal, Self, TypeVar
 
+import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.api.autosave import Autosave, wait_for_dropped
@@ -182,8 +183,7 @@ class Parameters:
         Raises:
             InvalidArgumentError: the member is not keyed. Other errors are those of `lookup`.
         """
-        if not settings.check_member("export_rows", self._tables, name).is_keyed:
-            raise InvalidArgumentError(f"export_rows: expected a keyed member, got {name!r}; call export for that")
+        settings.check_keyed("export_rows", self._tables, name, "call export for that")
         first = None if since is None else as_integer("since", since)
         return self._read(f"the rows of {name!r}", lambda reader: reader.export_rows(name, first))
 
@@ -191,6 +191,16 @@ class Parameters:
         """Return the rows of a member; for a keyed one, the ids that have one now. Errors are those of `lookup`."""
         table = settings.check_member("num_rows", self._tables, name)
         return self._read("counting", lambda reader: reader.num_rows(name)) if table.is_keyed else table.shape[0]
+
+    def contains(self, name: str, ids: Any) -> NDArray[np.bool_]:
+        """Tell for ids of any shape whether a keyed member has a row for each. One that waits for admission has none.
+
+        Raises:
+            InvalidArgumentError: the member is not keyed. Other errors are those of `lookup`.
+        """
+        table = settings.check_keyed("contains", self._tables, name, "that has a row for each id below its size")
+        checked = settings.check_ids(f"contains: {name}", table, ids)
+        return self._read("the search", lambda reader: reader.contains(name, checked))
 
     def _read(self, what: str, read: Callable[[AbstractReader], R]) -> R:
         reader = self._open_reader()
@@ -249,7 +259,7 @@ class Parameters:
         Args:
             name: the member.
             ids: integers of any shape, or None for all rows. Of repeated ids the last counts.
-            rows: `[*ids.shape, *row]`, in the member's dtype.
+            rows: `[*ids.shape, *row]`. They are cast to the member's dtype.
 
         Raises:
             InvalidArgumentError: the arguments do not fit the table, or this handle only reads. Nothing has changed.
@@ -257,10 +267,35 @@ class Parameters:
         store, table = self._open_store("assign"), settings.check_member("assign", self._tables, name)
         ids = settings.check_wanted(f"assign: {name}", table, ids)
         shape = table.shape if ids is None else ids.shape + table.shape[1:]
-        rows = settings.check_rows(f"assign: {name}: rows", shape, table.dtype, rows)
+        rows = settings.check_rows(f"assign: {name}: rows", shape, table.dtype, rows, casts=True)
+        with self._editing():
+            store.assign(name, ids, rows)
+
+    def remove(self, name: str, ids: Any) -> None:
+        """Forget ids of a keyed member, with their rows, their optimizer state and their counts.
+
+        An id that a later update holds begins anew. Checkpoints and exports from before still have the ids.
+
+        Args:
+            name: the member.
+            ids: integers of any shape. They may repeat, or be absent already.
+
+        Raises:
+            InvalidArgumentError: the member is not keyed, the ids are no integers, or this handle only reads. Nothing
+                has changed.
+        """
+        store = self._open_store("remove")
+        table = settings.check_keyed("remove", self._tables, name, "overwrite its rows with assign")
+        checked = settings.check_ids(f"remove: {name}", table, ids)
+        with self._editing():
+            store.remove(name, checked.ravel())
+
+    @contextlib.contextmanager
+    def _editing(self) -> Iterator[None]:
+        """Count a change that is no update, so that replicas and automatic saves notice it."""
         self._num_assigns += 1
         try:
-            store.assign(name, ids, rows)
+            yield
         finally:
             if self._autosave is not None:
                 self._autosave.edited()
@@ -370,7 +405,7 @@ def read_only(kind: type[Parameters], tables: dict[str, settings.TableSpec], rea
 
 
 def num_assigns(parameters: Parameters) -> int:
-    """Return how often rows have been assigned through this handle."""
+    """Return how often rows have been assigned or removed through this handle."""
     return parameters._num_assigns
 
 

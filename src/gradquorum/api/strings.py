@@ -10,6 +10,9 @@ from numpy.typing import NDArray
 
 from gradquorum.core.errors import InvalidArgumentError
 
+_MISSING = "None", "nan", "NaN", "<NA>", "NaT", "--"
+"""How the missing values of Python, NumPy and pandas print."""
+
 
 def string_ids(strings: Any) -> NDArray[np.int64]:
     """Return an id for each string: the same in every process, on every machine and in every release.
@@ -65,10 +68,17 @@ def _encoded(value: Any, place: int, shape: tuple[int, ...]) -> bytes:
     except UnicodeEncodeError:
         remedy = "UTF-8 cannot hold it, so mend its encoding or give its bytes"
     except TypeError:
-        remedy = "fill missing values in, with '' for example"
+        remedy = f"convert each {type(value).__name__} to a string"
         if isinstance(value, int | np.integer):
             remedy = "integers are ids already, or convert the column to strings"
+        elif isinstance(value, float | np.floating) and not np.isnan(value):
+            remedy = (
+                "these are floats, which lose the last digits of long ids; read the column as strings (dtype=str in "
+                "pandas), or as integers, which are ids already"
+            )
         elif isinstance(value, list | tuple | np.ndarray):
             remedy = "lists must have one length, or flatten them and keep their offsets"
+        elif str(value) in _MISSING:
+            remedy = "fill missing values in, with '' for example"
     where = [int(index) for index in np.unravel_index(place, shape)]
     raise InvalidArgumentError(f"strings: expected a string at {where}, got {value!r:.80}; {remedy}")

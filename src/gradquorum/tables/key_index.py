@@ -61,7 +61,7 @@ class _Numbers:
 class KeyIndex:
     """An *entry* holds an id, the clock of its last update, and its *place*: the slot of its row, or minus its count.
 
-    A place of 0 means that the entry is free. Slot 0 is nobody's, and its row stays zeros. In all methods `oldest` is
+    A place of 0 means that the id is absent. Slot 0 is nobody's, and its row stays zeros. In all methods `oldest` is
     the least clock of a last update at which an id is still there.
     """
 
@@ -132,6 +132,15 @@ class KeyIndex:
         self._engine.fence()  # a reader that finds an id young again must not find the row that it had before
         table[numbers, LAST] = last
         self._engine.add_keys(self._cells(self.version), int(self._words[_SALT]), ids[new], numbers[new])
+
+    def remove(self, numbers: Ints, slots: Ints) -> None:
+        """Make the ids of some entries absent, and free their slots. The next sweep frees the entries."""
+        free = np.concatenate([self.slots.free, slots.astype(np.uint32)])
+        self._table()[numbers, PLACE] = 0
+        self._engine.fence()
+        self._words[_VERSION] += 2 << 8  # Two turns later, the cells are in the same region.
+        self._engine.fence()
+        self.slots.free = free
 
     def reserve_anew(self, count: int) -> tuple[int, Ints]:
         """Return the next version and its empty cells, with room for so many ids in all."""

@@ -40,7 +40,8 @@ class KeyedRows(NamedTuple):
     """Rows of a keyed table, by ascending id: all of them, or an increment. The arrays belong to the caller.
 
     A receiver of increments stores each row with its `last`, and then forgets the ids for which
-    ``clock - last >= evict_after``. That leaves it with exactly the trainer's table.
+    ``clock - last >= evict_after``. That leaves it with exactly the trainer's table, if it also deletes the ids
+    that are given to `remove`.
 
     Attributes:
         ids: int64 `[n]`.
@@ -159,6 +160,11 @@ class KeyedTable(AbstractTable):
             self._draw(flat[missing], rows, missing)
         return rows.reshape(ids.shape + self.layout.spec.shape[1:])
 
+    def contains(self, ids: Ints) -> NDArray[np.bool_]:
+        """Tell for ids of any shape whether each has a row."""
+        _, places = self._read(lambda: self._index.find(ids.ravel(), self._oldest()))
+        return (places > 0).reshape(ids.shape)
+
     def _ascending(self, oldest: int, *, pending: bool = False) -> Ints:
         """Return ids, last updates and places of the ids that have a row, or of those that wait for one."""
         found = [np.empty((3, 0), np.int64)]
@@ -237,6 +243,15 @@ class KeyedTable(AbstractTable):
         distinct, from_end = np.unique(ids.ravel()[::-1], return_index=True)  # of repeated ids the last counts
         rows = rows.reshape(ids.size, self._widths["rows"])[ids.size - 1 - from_end]
         self._put({"ids": distinct, "rows": rows, "last": np.full(len(distinct), self.clock)})
+
+    def remove(self, ids: Ints) -> None:
+        """Forget ids of any shape, and overwrite their rows and their optimizer's state."""
+        with self._writing():
+            numbers, places = self._index.find(np.unique(ids), _NEVER)
+            slots = places[places > 0]
+            self._index.remove(numbers[places != 0], slots)
+            for column in self._columns():
+                column[slots] = 0
 
     def restore(self, part: Mapping[str, NDArray[Any]]) -> None:
         ours = self.layout.share.find(part["ids"])

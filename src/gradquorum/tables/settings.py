@@ -156,6 +156,14 @@ def check_member(what: str, tables: Mapping[str, TableSpec], name: Any) -> Table
     return tables[name]
 
 
+def check_keyed(what: str, tables: Mapping[str, TableSpec], name: str, cure: str) -> TableSpec:
+    """Return the table of a keyed member. `cure` says what to do for any other."""
+    table = check_member(what, tables, name)
+    if not table.is_keyed:
+        raise InvalidArgumentError(f"{what}: expected a keyed member, got {name!r}; {cure}")
+    return table
+
+
 def check_wanted(what: str, table: TableSpec, ids: Any) -> NDArray[np.int64] | None:
     """Do what `check_ids` does, but let None stand for all rows of a table that has a size."""
     if ids is None and table.is_keyed:
@@ -169,6 +177,8 @@ def check_ids(what: str, table: TableSpec, ids: Any) -> NDArray[np.int64]:
     try:
         found = as_index_vector(ids, keyed=is_keyed)
     except InvalidArgumentError as error:
+        if is_keyed and isinstance(ids, str):
+            raise type(error)(f"{what}: {error}; turn strings into ids with gradquorum.string_ids") from None
         raise type(error)(f"{what}: {error}") from None
     if (
         found.size and not is_keyed and found.view(np.uint64).max() >= table.shape[0]
@@ -181,9 +191,11 @@ def check_ids(what: str, table: TableSpec, ids: Any) -> NDArray[np.int64]:
     return found
 
 
-def check_rows(what: str, shape: tuple[int, ...], dtype: np.dtype[Any], rows: Any) -> NDArray[Any]:
+def check_rows(
+    what: str, shape: tuple[int, ...], dtype: np.dtype[Any], rows: Any, *, casts: bool = False
+) -> NDArray[Any]:
     """Return values as an array of that shape and dtype, which may be the caller's."""
-    array, _ = as_values(what, rows.detach() if is_torch(rows) else rows, dtype)
+    array, _ = as_values(what, rows.detach() if is_torch(rows) else rows, dtype, convert_arrays=casts)
     if array.shape != shape and not (array.shape == (0,) and shape[0] == 0):
         raise InvalidArgumentError(f"{what}: expected values of shape {list(shape)}, got {list(array.shape)}")
     return array.reshape(shape)

@@ -59,6 +59,10 @@ class TableSet(dict[str, AbstractTable]):
         """Return a keyed table's `export_rows` without the rows, which may be too large for one message."""
         return self.keyed(name).export_rows(since, with_rows=False)
 
+    def contains(self, name: str, ids: NDArray[np.int64]) -> NDArray[np.bool_]:
+        """Tell for each id whether a keyed table has a row for it here."""
+        return self.keyed(name).contains(ids)
+
     def num_rows(self, name: str) -> int:
         """Return how many rows of a table are here."""
         return len(self[name])

@@ -76,6 +76,10 @@ class AbstractReader(ABC):
     def num_rows(self, name: str) -> int:
         """Return how many ids of a keyed table have a row."""
 
+    @abstractmethod
+    def contains(self, name: str, ids: NDArray[np.int64]) -> NDArray[np.bool_]:
+        """Tell for ids of any shape whether a keyed table has a row for each."""
+
 
 class _Shared(NamedTuple):
     memory: MemoryFile
@@ -121,6 +125,9 @@ class TableView(AbstractReader):
 
     def num_rows(self, name: str) -> int:
         return self._read(None, len, self.tables[name])[0]
+
+    def contains(self, name: str, ids: NDArray[np.int64]) -> NDArray[np.bool_]:
+        return self._read(None, self.tables.contains, name, ids)[0]
 
     def _read(self, timeout: float | None, read: Callable[..., R], *arguments: Any) -> tuple[R, int]:
         """Return what is read, and its step. It waits for a load: rows from both sides of one belong to no step."""

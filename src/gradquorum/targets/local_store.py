@@ -113,6 +113,11 @@ class LocalStore(AbstractStore):
             self._view.check()
             self._tables[name].assign(ids, rows)
 
+    def remove(self, name: str, ids: NDArray[np.int64]) -> None:
+        with self._lock:
+            self._view.check()
+            self._tables.keyed(name).remove(ids)
+
     def between_updates(self, read: Callable[[], R]) -> R:
         with self._lock:
             return read()

@@ -64,6 +64,10 @@ class AbstractStore(ABC):
         """Replace rows, or with None all. The optimizer's state stays."""
 
     @abstractmethod
+    def remove(self, name: str, ids: NDArray[np.int64]) -> None:
+        """Forget ids `[n]` of a keyed table, with row, optimizer state and count."""
+
+    @abstractmethod
     def save(self, folder: str, *, is_automatic: bool) -> None:
         """Write a checkpoint between two updates, as `folder.save` does."""
 

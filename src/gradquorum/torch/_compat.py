@@ -141,7 +141,7 @@ def disable_compiler(function: Hook, reason: str) -> Any:
 
 # Autograd
 
-version_of: Callable[[Tensor], int] = _attribute("_version", "replicas and pools")
+version_of: Callable[[Tensor], int] = _attribute("_version", "keyed tables, replicas and pools")
 """Returns the number of a tensor's changes in place."""
 are_transforms_active: Callable[[], bool] = _function("_C._are_functorch_transforms_active", "fuse and sparsify")
 """Tells whether this code runs under `torch.func`."""

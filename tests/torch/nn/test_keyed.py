@@ -3,6 +3,7 @@
 import copy
 import io
 import pickle
+import weakref
 
 import numpy as np
 import pytest
@@ -181,6 +182,10 @@ def test_bad_input_is_refused_and_changes_nothing():
     for call, words in [
         (lambda: table(torch.tensor([1.0])), "expected integers"),
         (lambda: table.assign([1], torch.ones(1, 3)), "shape"),
+        (lambda: table.remove([1.0]), "expected integers"),
+        (lambda: [1, 2] in table, "expected one id"),
+        (lambda: "alice" in table, "string_ids"),
+        (lambda: gqt.KeyedEmbedding.from_pretrained(torch.ones(2, 2), [1, 2]), r"\[n, dim\]"),
         (lambda: nn.init.normal_(table.weight), "init= or assign"),
         (lambda: table.weight.norm(), "export_rows"),
         (lambda: gqt.KeyedEmbedding(2, dtype=torch.float16), "float32"),
@@ -193,6 +198,9 @@ def test_bad_input_is_refused_and_changes_nothing():
         (gqt.KeyedEmbedding(3).state_dict(), "weight: expected the shape"),
         (state | {"ids": state["ids"].float()}, "int64"),
         (state | {"ids": torch.tensor([1, 1])}, "1 twice"),
+        (state | {"last": torch.tensor([0, 1])}, "last: expected numbers from 0 to the clock, 0, got 1"),
+        (state | {"clock": torch.tensor(-1)}, "clock: expected"),
+        (state | {"init": torch.tensor([2.0, 0.0, -1.0])}, "std: expected"),
     ]:
         with pytest.raises(RuntimeError, match=words):
             table.load_state_dict(other, strict=False)
@@ -250,3 +258,96 @@ def test_gradient_has_a_norm():
     table = gqt.KeyedEmbedding(1)
     table(torch.tensor([5] * 3 + [-1] * 4)).sum().backward()
     assert [table.weight.grad.norm(*order) for order in ([], ["fro"], [1], [float("inf")])] == [5, 5, 7, 4]
+
+
+def test_from_pretrained_has_the_rows_and_is_frozen_like_pytorchs():
+    table = gqt.KeyedEmbedding.from_pretrained([-1, 7], torch.eye(2, dtype=torch.float64))
+    assert_same(table([-1, 7]), torch.eye(2, dtype=torch.float64))
+    assert 2**64 - 1 in table and torch.tensor(7) in table and 8 not in table and not table.weight.requires_grad
+    assert_same(table.contains([[7, 8]]), torch.tensor([[True, False]]))
+    bag = gqt.KeyedEmbeddingBag.from_pretrained([-1, 7], [[1], [2]], freeze=False, mode="sum")
+    assert bag([[-1, 7]]).tolist() == [[3]] and bag.weight.requires_grad
+
+
+@pytest.mark.parametrize("after", ["a step", "loading the model", "loading the optimizer", "deepcopy"])
+def test_remove_drops_the_optimizers_state_wherever_it_is(after):
+    table = gqt.KeyedEmbedding(1)
+    optimizer = optim.Adagrad(table.parameters())
+    table([1, 2, 2]).sum().backward()
+    optimizer.step()
+    saved = optimizer.state_dict()
+    if after == "loading the model":
+        table.load_state_dict(table.state_dict())
+    elif after == "loading the optimizer":
+        optimizer = optim.Adagrad(table.parameters())
+        optimizer.load_state_dict(saved)
+    elif after == "deepcopy":
+        table, optimizer = copy.deepcopy((table, optimizer))
+    table.remove(1)
+    state = optimizer.state_dict()["state"][0]
+    assert (state["ids"].tolist(), state["sum"].tolist(), len(table)) == ([2], [[4]], 1)
+    assert saved["state"][0]["ids"].tolist() == [1, 2]
+
+
+@pytest.mark.parametrize("mode", [torch.no_grad, torch.inference_mode])
+def test_t2_write_to_a_state_dict_is_reported_unless_that_is_loaded(mode):
+    table = gqt.KeyedEmbedding.from_pretrained([1], [[1.0]])
+    for use in lambda: table([1]), table.state_dict, table.export_rows:
+        with mode():
+            rows = table.state_dict()["weight"]
+            use()
+            rows.copy_(rows / 2)
+        memory = weakref.ref(rows.untyped_storage())
+        del rows
+        assert memory() is None
+        with pytest.warns(RuntimeWarning, match="is a copy"):
+            use()
+    state = table.state_dict()
+    state["weight"] *= 3
+    table.load_state_dict(state)
+    assert table([1]).item() == 3
+
+
+def test_t5_assigned_rows_are_cast():
+    table = gqt.KeyedEmbedding(1)
+    _, params = gqt.make_parameters(table, gq.optim.SGD())
+    for id_, rows in enumerate([np.array([[2.0]]), np.array([[2]]), torch.tensor([[2.0]]).bfloat16()]):
+        table.assign([id_], rows)
+        params.assign("weight", [id_], rows)
+    assert table.export_rows().rows.tolist() == params.export_rows("weight").rows.tolist() == [[2]] * 3
+
+
+@pytest.mark.parametrize("mode", [None, "sum", "mean", "max"])
+def test_t5_jagged_ids_give_what_pytorchs_modules_give(mode):
+    rows, offsets = torch.arange(8.0).view(4, 2), torch.tensor([0, 3, 3, 5])
+    inputs = [torch.nested.nested_tensor_from_jagged(torch.tensor([0, 3, 3, 1, 2]), offsets)]
+    if mode == "sum":
+        inputs += None, torch.nested.nested_tensor_from_jagged(torch.arange(5.0), offsets)
+    if mode is None:
+        keyed = gqt.KeyedEmbedding.from_pretrained(range(4), rows, freeze=False)
+        fixed = nn.Embedding.from_pretrained(rows, freeze=False)
+        got, expected = keyed(*inputs).values(), fixed(*inputs).values()
+        assert keyed(*inputs).shape == fixed(*inputs).shape
+    else:
+        keyed = gqt.KeyedEmbeddingBag.from_pretrained(range(4), rows, freeze=False, mode=mode)
+        fixed = nn.EmbeddingBag.from_pretrained(rows, freeze=False, mode=mode)
+        got, expected = keyed(*inputs), fixed(*inputs)
+    (got + expected).sum().backward()
+    torch.testing.assert_close([got, keyed.weight.grad.rows], [expected, fixed.weight.grad])
+
+
+@pytest.mark.parametrize("kind", [optim.Adagrad, optim.RowWiseAdagrad, optim.SparseAdam])
+def test_t6_damaged_state_of_an_optimizer_is_refused_and_changes_nothing(kind):
+    table = gqt.KeyedEmbedding(2)
+    optimizer = kind(table.parameters())
+    optimizer.load_state_dict(optimizer.state_dict())
+    table([1, 2]).sum().backward()
+    optimizer.step()
+    saved = copy.deepcopy(optimizer.state_dict())
+    good = saved["state"][0]
+    damaged = [good | {"ids": ids} for ids in (torch.tensor([1, 1]), good["ids"].float(), good["ids"][:1], [1, 2])]
+    damaged += [{name: good[name] for name in good if name != lacking} for lacking in good]
+    for state in damaged:
+        with pytest.raises(gq.InvalidArgumentError, match=r"state\[0\]: \w+: expected"):
+            optimizer.load_state_dict(saved | {"state": {0: state}})
+        assert_same(optimizer.state_dict(), saved)

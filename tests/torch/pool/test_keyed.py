@@ -34,6 +34,9 @@ def training(make_pool, make_optimizer):
             model.train(step.number != 1).tags.requires_grad_(step.number != 2)
             if step.number == 3:
                 model.user.assign([-1, 77], torch.ones(2, 3))
+            if step.number in (4, 10):
+                model.tags.remove(models.IDS[::2])
+                seen.append([model.tags.contains(models.IDS), 77 in model.user])
             if step.number == 5:
                 with pool.gathered():
                     seen.append(saved := copy.deepcopy([model.state_dict(), optimizer.state_dict()]))

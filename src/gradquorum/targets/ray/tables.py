@@ -200,6 +200,9 @@ class ShardTables:
     async def assign(self, name: str, ids: NDArray[np.int64], rows: NDArray[Any]) -> None:
         self._allocated()[name].assign(ids, rows)
 
+    async def remove(self, name: str, ids: NDArray[np.int64]) -> None:
+        self._allocated().keyed(name).remove(ids)
+
     async def begin_reading(self, name: str, num_rows: int) -> int:
         """Have `read_part` return a table, at most so many ids at a time. Return its number of updates."""
         self._whole()

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any, ParamSpec
+from typing import Any, ParamSpec, Self
 
+import numpy as np
 import torch
 
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 from gradquorum.core.inputs.arguments import check_count
-from gradquorum.core.inputs.arrays import as_integer
+from gradquorum.core.inputs.arrays import as_integer, as_values
 from gradquorum.tables.initializers import Initializer, Uniform
 from gradquorum.tables.keyed import KeyedRows
 from gradquorum.tables.settings import Keying, TableSpec
@@ -45,6 +46,40 @@ def _refusing_size(constructor: Callable[P, None]) -> Callable[P, None]:
 class AbstractKeyedEmbedding(AbstractEmbedding):
     """Base of the modules with a keyed table. It is their own, unless they are in a replica or in a pool on Ray."""
 
+    @classmethod
+    def from_pretrained(cls, ids: Any, rows: Any, *, freeze: bool = True, **options: Any) -> Self:
+        """Make a module that has copies of these rows.
+
+        Args:
+            ids: integers `[n]`. Of repeated ids the last counts.
+            rows: `[n, dim]`. A float64 tensor gives a float64 table; all else is cast to PyTorch's default dtype.
+            freeze: whether the table is left out of training. The default is that of `torch.nn.Embedding`.
+            **options: those of the constructor, such as `dtype`.
+
+        Raises:
+            InvalidArgumentError: an argument is invalid.
+        """
+        if not isinstance(rows, torch.Tensor | np.ndarray):
+            rows, _ = as_values("from_pretrained: rows", rows, np.dtype(np.float64), convert_arrays=True)
+        if rows.ndim != 2:
+            raise InvalidArgumentError(f"from_pretrained: rows: expected the shape [n, dim], got {list(rows.shape)}")
+        if rows.dtype is torch.float64:
+            options.setdefault("dtype", torch.float64)
+        module = cls(rows.shape[1], **options)
+        module.assign(ids, rows)
+        return module.requires_grad_(not freeze)
+
+    def __contains__(self, id_: object) -> bool:
+        """Tell whether one id has a row now."""
+        found = self.contains(id_)
+        if found.numel() != 1:
+            raise InvalidArgumentError(f"in: expected one id, got {found.numel()}; call contains for any number")
+        return bool(found)
+
+    def contains(self, ids: Any) -> torch.Tensor:
+        """Tell for ids of any shape whether each has a row now, as bools. One that waits for admission has none."""
+        return torch.from_numpy(self.weight.contains(self.weight.check_ids(ids))).to(self.weight.device)
+
     def __len__(self) -> int:
         """Return the number of ids that have a row now."""
         return self.weight.num_rows()
@@ -62,7 +97,8 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
                 raise
             raise AttributeError(
                 f"{error}: that is only a key of its state_dict. A keyed table cannot be loaded tensor by tensor, as "
-                "from_pretrained does; make the model, and use load_state_dict or safetensors.torch.load_model"
+                "transformers' from_pretrained does; make the model, and use load_state_dict or "
+                "safetensors.torch.load_model"
             ) from None
 
     def export_rows(self, since: int | None = None) -> KeyedRows:
@@ -79,12 +115,25 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
 
         Args:
             ids: integers of any shape. Of repeated ids the last counts.
-            rows: `[*ids.shape, dim]`, in the table's dtype.
+            rows: `[*ids.shape, dim]`. They are cast to the table's dtype.
 
         Raises:
             InvalidArgumentError: the arguments do not fit the table. Nothing has changed.
         """
         self.weight.assign(ids, rows)
+
+    def remove(self, ids: Any) -> None:
+        """Forget ids, with their rows, their optimizer state and their counts.
+
+        An id that a later step holds begins anew. Checkpoints and exports from before still have the ids.
+
+        Args:
+            ids: integers of any shape. They may repeat, or be absent already.
+
+        Raises:
+            InvalidArgumentError: the ids are no integers. Nothing has changed.
+        """
+        self.weight.remove(self.weight.check_ids(ids))
 
     def extra_repr(self) -> str:
         """Describe the table and the options."""

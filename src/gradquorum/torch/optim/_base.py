@@ -14,7 +14,8 @@ from gradquorum.core.engine.row_updates import RowUpdate
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables import optimizers
 from gradquorum.torch.optim._steps import FusedStep, KeyedStep, is_covered
-from gradquorum.torch.weights.keyed import KeyedWeight
+from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight
+from gradquorum.torch.weights.module_table import check_optimizer_state
 
 Group = dict[str, Any]
 """A group of parameters, with its options."""
@@ -126,6 +127,7 @@ class FusedOptimizer:
                     f"step: expected no {name} for a keyed table, got {group[name]!r}; gradquorum.torch.optim leaves "
                     "that option to PyTorch, so give the table a parameter group without it. Nothing has changed"
                 )
+        OPTIMIZERS.add(self)
         parameter.own.attach_optimizer_state(
             self.state[parameter] if self._rule.state_names else {}, self._row_optimizer()
         )
@@ -168,18 +170,38 @@ class FusedOptimizer:
             return super().state_dict()  # type: ignore[misc, no-any-return] # of the second base
 
     def load_state_dict(self: Any, state_dict: dict[str, Any]) -> None:
-        """Load a state as PyTorch does, but without rounding ids, or a row's sum, to the dtype of the parameter."""
+        """Load a state as PyTorch does, but without rounding ids, or a row's sum, to the dtype of the parameter.
+
+        Raises:
+            InvalidArgumentError: the state of a keyed table is damaged, or of another optimizer. Nothing has changed.
+        """
         loaded: dict[str, Any] = {}
+
+        def check(_: Any, final: dict[str, Any]) -> None:
+            loaded.update(final)
+            self._check_keyed_states(final)
 
         def restore(_: Any) -> None:
             for parameter, key in self._keys_in(loaded):
                 self._restore_state(parameter, loaded["state"][key])
 
         with (
-            self.register_load_state_dict_pre_hook(lambda _, final: loaded.update(final)),
+            self.register_load_state_dict_pre_hook(check),
             self.register_load_state_dict_post_hook(restore, prepend=True),
         ):
             super().load_state_dict(state_dict)  # type: ignore[misc] # of the second base
+
+    def _check_keyed_states(self, saved: dict[str, Any]) -> None:
+        if [len(one["params"]) for one in saved["param_groups"]] != [len(one["params"]) for one in self.param_groups]:
+            return  # PyTorch refuses that.
+        for parameter, key in self._keys_in(saved):
+            state = saved["state"][key]
+            if type(parameter) is KeyedWeight and state:
+                where = f"load_state_dict: state[{key!r}]"
+                check_optimizer_state(where, state, self._rule.state_names, self._state_shape(parameter)[1:])
+                counts_steps = self._rule in (optimizers.Adagrad, optimizers.SparseAdam)
+                if counts_steps and not state.get("step", -1) >= 0:
+                    raise InvalidArgumentError(f"{where}: step: expected a number of steps, got {state.get('step')}")
 
     def _saved_state(self, parameter: Tensor, state: dict[str, Any]) -> dict[str, Any]:
         """Return a parameter's state with all its numbers, in plain tensors."""
@@ -203,3 +225,7 @@ class FusedOptimizer:
         attributes: Any = super().__getstate__()
         states = {parameter: self._saved_state(parameter, state) for parameter, state in self.state.items()}
         return {**attributes, "state": defaultdict(dict, states)}
+
+    def __setstate__(self, attributes: dict[str, Any]) -> None:
+        super().__setstate__(attributes)  # type: ignore[misc] # of the second base
+        OPTIMIZERS.add(self)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import functools
+import weakref
 from typing import Any
 
 import numpy as np
@@ -15,8 +16,11 @@ from gradquorum.tables.keyed import KeyedRows
 from gradquorum.tables.settings import TableSpec, check_rows
 from gradquorum.torch.tensors import DTYPES
 from gradquorum.torch.weights.gradients import USE_OURS
-from gradquorum.torch.weights.module_table import ModuleTable
+from gradquorum.torch.weights.module_table import ModuleTable, remove_from_state
 from gradquorum.torch.weights.table import AbstractTableWeight, empty_like_table
+
+OPTIMIZERS: weakref.WeakSet[Any] = weakref.WeakSet()
+"""Those that may hold a keyed table's state outside of the table, as after a load. `remove` must reach it there."""
 
 
 class KeyedWeight(AbstractTableWeight):
@@ -44,17 +48,27 @@ class KeyedWeight(AbstractTableWeight):
         return self.own.table.layout.spec
 
     def read_rows(self, ids: NDArray[np.int64], draws_missing: bool) -> NDArray[Any]:
+        self.own.copies.warn_if_written()
         return self.own.table.lookup(ids, draws_missing)
 
     def num_rows(self) -> int:
         return len(self.own.table)
 
     def export_rows(self, since: int | None) -> KeyedRows:
+        self.own.copies.warn_if_written()
         return self.own.table.export_rows(since)
 
     def assign(self, ids: Any, rows: Any) -> None:
         ids, (shape, dtype) = self.check_ids(ids), self.table
-        self.own.table.assign(ids, check_rows("assign: rows", ids.shape + shape[1:], dtype, rows))
+        self.own.table.assign(ids, check_rows("assign: rows", ids.shape + shape[1:], dtype, rows, casts=True))
+
+    def contains(self, ids: NDArray[np.int64]) -> NDArray[np.bool_]:
+        return self.own.table.contains(ids)
+
+    def remove(self, ids: NDArray[np.int64]) -> None:
+        self.own.table.remove(ids)
+        for optimizer in OPTIMIZERS:
+            remove_from_state(optimizer.state.get(self, {}), ids)
 
     def _convert_to(self, other: AbstractTableWeight) -> bool:
         if not isinstance(other, KeyedWeight) or other.own is not self.own:

@@ -18,6 +18,9 @@ from gradquorum.torch.weights.table import AbstractTableWeight
 
 def embed(weight: AbstractTableWeight, input: Any, padding_idx: int | None, is_training: bool = True) -> Any:
     """Do what `Embedding` does."""
+    if _is_jagged(input):
+        values = embed(weight, input.values(), padding_idx, is_training)
+        return torch.nested.nested_tensor_from_jagged(values, input.offsets(), input.lengths())
     given = weight.check_ids(input)
     groups, rows = weight.look_up(given, padding_idx, draws_missing=is_training)
     picks = Bags(groups.places, None)
@@ -35,6 +38,9 @@ def embed_bags(
     is_training: bool = True,
 ) -> Any:
     """Do what `EmbeddingBag` does."""
+    if _is_jagged(input):
+        input, offsets, factors = flatten_jagged(weight.member, input, offsets, factors)
+        include_last_offset = True
     given = weight.check_ids(input)
     bounds = check_bounds(weight.member, given, offsets, include_last_offset)
     if factors is not None:
@@ -46,6 +52,26 @@ def embed_bags(
         factors = factors.reshape(-1).cpu()
     groups, rows = weight.look_up(given, padding_idx, draws_missing=is_training)
     return pool_rows(rows, groups, bounds, factors, mode, padding_idx).to(weight.device, weight.dtype)
+
+
+def _is_jagged(thing: object) -> bool:
+    return isinstance(thing, torch.Tensor) and thing.layout is torch.jagged
+
+
+def flatten_jagged(
+    member: str, bags: Any, offsets: object, factors: Any
+) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor | None]:
+    """Return the ids of a nested tensor, its offsets with the last one, and the values of its nested factors."""
+    if offsets is not None:
+        raise InvalidArgumentError(f"{member}: offsets: expected None, as nested ids have their own, got {offsets}")
+    bags = bags.contiguous()
+    if factors is None:
+        return bags.values(), bags.offsets(), None
+    if not _is_jagged(factors) or not torch.equal(factors.contiguous().offsets(), bags.offsets()):
+        raise InvalidArgumentError(
+            f"{member}: per_sample_weights: expected a nested tensor with the offsets of the ids, got {factors.shape}"
+        )
+    return bags.values(), bags.offsets(), factors.contiguous().values()
 
 
 def pool_rows(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -19,6 +19,7 @@ from gradquorum.tables.keyed import KeyedRows, KeyedTable
 from gradquorum.tables.optimizers import RowOptimizer
 from gradquorum.tables.settings import Keying, TableSpec
 from gradquorum.tables.table import Part, TableLayout
+from gradquorum.torch.weights.copies import WatchedCopies
 
 _ROW_KEYS = "ids", "weight", "last"
 _PENDING_KEYS = "pending_ids", "pending_counts", "pending_last"
@@ -37,6 +38,7 @@ class ModuleTable:
 
     def __init__(self, table: KeyedTable) -> None:
         self.table = table
+        self.copies = WatchedCopies()
         self._state_owner: dict[str, Any] = {}
 
     @classmethod
@@ -117,10 +119,14 @@ class ModuleTable:
 
     def state_dict(self) -> dict[str, Any]:
         """Return copies of all that decides what the table does from now on, apart from the optimizer's state."""
+        self.copies.warn_if_written()
         keying, pending = self.table.keying, self.table.export_pending()
         numbers = self.table.clock, keying.seed, (_KINDS.index(keying.distribution), *keying.arguments)
         arrays = *self._rows().values(), pending["ids"], pending["counts"], pending["last"], *map(np.array, numbers)
-        return dict(zip(STATE_KEYS, map(_with_own_address, arrays), strict=True))
+        with torch.inference_mode(False):  # The tensors of that mode do not count their writes.
+            state = dict(zip(STATE_KEYS, map(_with_own_address, arrays), strict=True))
+            self.copies.add(state["weight"], arrays[STATE_KEYS.index("weight")])
+        return state
 
     def completed(self, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return a state with the tensors that a saver has dropped, if the rest shows that they were empty."""
@@ -152,6 +158,41 @@ class ModuleTable:
         drawing = {"distribution": _KINDS[int(init[0])], "arguments": tuple(init[1:].tolist()), "seed": int(seed)}
         parts = {"ids": ids, "rows": rows, "last": last}, {"ids": pending_ids, "counts": counts, "last": pending_last}
         self.replace(self.of(spec, structs.replace(self.table.keying, **drawing), int(clock), parts))
+        self.copies = WatchedCopies()
+
+
+def remove_from_state(state: dict[str, Any], ids: NDArray[np.int64]) -> None:
+    """Drop ids from an optimizer's state, unless a table has borrowed it."""
+    if "ids" in state:
+        is_kept = torch.from_numpy(np.isin(state["ids"].cpu().numpy(), ids, invert=True))
+        state.update({name: one[is_kept] for name, one in state.items() if isinstance(one, Tensor) and one.ndim})
+
+
+def check_optimizer_state(where: str, state: Mapping[str, Any], names: Sequence[str], row: Sequence[int]) -> None:
+    """Refuse what is not an optimizer's state for a keyed table, with a `row` for each id in the columns of `names`."""
+    ids = state.get("ids", torch.empty(0, dtype=torch.int64, device="cpu"))  # There are none before the first step.
+    if not isinstance(ids, Tensor) or ids.dtype is not torch.int64 or ids.ndim != 1:
+        raise InvalidArgumentError(f"{where}: ids: expected a vector of int64, got {_described(ids)}")
+    _check_distinct(f"{where}: ids", ids.cpu().numpy())
+    for name in names:
+        column = state.get(name)
+        if not isinstance(column, Tensor) or not column.is_floating_point() or column.shape != (len(ids), *row):
+            raise InvalidArgumentError(
+                f"{where}: {name}: expected floats {[len(ids), *row]} for {len(ids)} ids, got {_described(column)}; "
+                "load what the same kind of optimizer has saved for this keyed table"
+            )
+
+
+def _described(thing: object) -> str:
+    if isinstance(thing, Tensor):
+        return f"{thing.dtype} {list(thing.shape)}"
+    return f"{thing!r:.40}"
+
+
+def _check_distinct(where: str, ids: NDArray[np.int64]) -> None:
+    ids = np.sort(ids, kind="stable")
+    if len(repeated := ids[1:][ids[1:] == ids[:-1]]):
+        raise InvalidArgumentError(f"{where}: expected each id once, got {repeated[0]} twice")
 
 
 def _with_own_address(array: NDArray[Any]) -> Tensor:
@@ -175,9 +216,15 @@ def _checked(state: Mapping[str, Any], spec: TableSpec) -> list[Any]:
     for (key, array), shape in zip(arrays.items(), shapes, strict=True):
         if array.shape != shape:
             raise InvalidArgumentError(f"{key}: expected the shape {list(shape)}, got {list(array.shape)}")
-    ids = np.sort(np.concatenate([arrays["ids"], arrays["pending_ids"]]), kind="stable")
-    if len(repeated := ids[1:][ids[1:] == ids[:-1]]):
-        raise InvalidArgumentError(f"ids: expected each id once, got {repeated[0]} twice")
+    _check_distinct("ids", np.concatenate([arrays["ids"], arrays["pending_ids"]]))
+    clock = int(arrays["clock"])
+    if not 0 <= clock < 2**62:
+        raise InvalidArgumentError(f"clock: expected a number of updates, got {clock}")
+    for key in "last", "pending_last":
+        if len(outside := arrays[key][(arrays[key] < 0) | (arrays[key] > clock)]):
+            raise InvalidArgumentError(f"{key}: expected numbers from 0 to the clock, {clock}, got {outside[0]}")
     if (arrays["pending_counts"] < 1).any() or arrays["init"][0] not in range(len(_KINDS)):
         raise InvalidArgumentError("pending_counts, init: expected those that state_dict gave, got damaged ones")
+    if kind := DISTRIBUTIONS[int(arrays["init"][0])]:
+        kind(*arrays["init"][1:].tolist())  # This checks the arguments.
     return list(arrays.values())

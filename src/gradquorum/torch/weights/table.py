@@ -64,6 +64,14 @@ class AbstractTableWeight(MemberWeight):
         """Do for this table what `Parameters.assign` does."""
         raise NotImplementedError
 
+    def contains(self, ids: NDArray[np.int64]) -> NDArray[np.bool_]:
+        """Do for this table what `Parameters.contains` does."""
+        raise NotImplementedError
+
+    def remove(self, ids: NDArray[np.int64]) -> None:
+        """Do for this table what `Parameters.remove` does."""
+        raise NotImplementedError
+
     def _convert_to(self, other: AbstractTableWeight) -> bool:
         """Get ready to become another weight, as in `Module.to`. Return False if that is not of the same table."""
         raise NotImplementedError
@@ -175,6 +183,14 @@ class TableWeight(AbstractTableWeight):
     def assign(self, ids: Any, rows: Any) -> None:
         with self.current() as params:
             params.assign(self.member, ids, rows)
+
+    def contains(self, ids: NDArray[np.int64]) -> NDArray[np.bool_]:
+        with self.current() as params:
+            return params.contains(self.member, ids)
+
+    def remove(self, ids: NDArray[np.int64]) -> None:
+        with self.current() as params:
+            params.remove(self.member, ids)
 
     def _convert_to(self, other: AbstractTableWeight) -> bool:
         return other.member == self.member

@@ -132,6 +132,17 @@ class ShardReader(AbstractReader):
     def num_rows(self, name: str) -> int:
         return sum(count for _, count in self._ask_all(TableSet.num_rows, name))
 
+    def contains(self, name: str, ids: NDArray[np.int64]) -> NDArray[np.bool_]:
+        flat = ids.ravel()
+        found = np.empty(len(flat), bool)
+        for piece in self._placement.pieces(name, len(flat), num_columns=0):
+            route = self._placement.route(name, flat[piece])
+            calls = {shard: (TableSet.contains, name, flat[piece][at]) for shard, at in route}
+            answers = self._ask(calls, Deadline(None))
+            for shard, at in route:
+                found[piece][at] = answers[shard][1]
+        return found.reshape(ids.shape)
+
     def _ask_all(self, *request: Any) -> list[tuple[Version, Any]]:
         return list(self._ask(dict.fromkeys(range(len(self._shards)), request), Deadline(None)).values())
 

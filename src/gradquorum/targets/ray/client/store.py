@@ -338,6 +338,14 @@ class ShardStore(AbstractStore):
             route = self._placement.route(name, some)
             self._maker.ask_some(ShardTables.assign, {shard: (name, some[at], rows[piece][at]) for shard, at in route})
 
+    def remove(self, name: str, ids: NDArray[np.int64]) -> None:
+        def remove() -> None:
+            for piece in self._placement.pieces(name, len(ids), num_columns=0):
+                route = self._placement.route(name, ids[piece])
+                self._maker.ask_some(ShardTables.remove, {shard: (name, ids[piece][at]) for shard, at in route})
+
+        self.between_updates(remove)
+
     def _part_size(self, name: str) -> int:
         return self._placement.piece_size(name, 1 + len(self._settings.optimizers[name].state_names))
 
