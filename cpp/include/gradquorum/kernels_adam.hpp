@@ -80,13 +80,13 @@ GRADQUORUM_FN void decay_moments(const Plan<T>& plan, std::size_t width, T* __re
   }
 }
 
-/// Asks memory for all that a row needs to catch up.
+/// Asks memory for all that a row needs to catch up. The second-level cache can await more lines than the first.
 template <class T>
 GRADQUORUM_FN void fetch_waiting_row(const Table& table, const Backlog& backlog, std::int64_t id) {
   const std::size_t at = static_cast<std::size_t>(id) * table.width;
   __builtin_prefetch(backlog.last + id);
   for (const void* array : {table.rows, table.state[0], table.state[1]})
-    fetch_row(static_cast<const T*>(array) + at, table.width * sizeof(T));
+    fetch_row<2>(static_cast<const T*>(array) + at, table.width * sizeof(T));
 }
 
 /// Writes the current rows of `count` ids to `out`, and nothing to the table.

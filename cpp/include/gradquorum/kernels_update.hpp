@@ -47,10 +47,11 @@ GRADQUORUM_FN void update_row(const Factors<T> f, const T* __restrict g, std::si
 }
 
 /// Asks memory for the beginning of a row that is about to be used. The processor finds the rest of a long one itself.
+template <int Locality = 3>
 GRADQUORUM_FN void fetch_row(const void* row, std::size_t bytes) {
   const std::uintptr_t first = reinterpret_cast<std::uintptr_t>(row);
   const std::uintptr_t end = first + std::min(bytes, burst_bytes);
-  for (std::uintptr_t line = first / 64 * 64; line < end; line += 64) __builtin_prefetch(reinterpret_cast<void*>(line));
+  for (std::uintptr_t line = first / 64 * 64; line < end; line += 64) __builtin_prefetch(reinterpret_cast<void*>(line), 0, Locality);
 }
 
 /// Steps the rows of a task.

@@ -26,7 +26,7 @@ OPTIONS = [
 
 def make_parameters(dtype=torch.float32):
     torch.manual_seed(0)
-    return [torch.nn.Parameter(torch.randn(shape, dtype=dtype)) for shape in [(9, 5), (9,), (9, 2, 3), (), (9000, 4)]]
+    return [torch.nn.Parameter(torch.randn(shape, dtype=dtype)) for shape in [(9, 5), (9,), (9, 2, 3), (), (9000, 8)]]
 
 
 def train(optimizer, *, sparse=False):

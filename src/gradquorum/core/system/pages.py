@@ -75,6 +75,12 @@ def discard(start: int, num_bytes: int, *, is_shared: bool) -> None:
         _libc().madvise(first, length, mmap.MADV_REMOVE if is_shared else mmap.MADV_DONTNEED)
 
 
+def prefer_huge(start: int, num_bytes: int) -> None:
+    """Ask for huge pages for memory that is not yet written. They make reads all over it quicker."""
+    if num_bytes >= PIECE_BYTES and hasattr(mmap, "MADV_HUGEPAGE"):
+        _libc().madvise(whole_pages(start), num_bytes - 2 * mmap.PAGESIZE, mmap.MADV_HUGEPAGE)
+
+
 def revoke(memory: Bytes) -> None:
     """Let go of the pages of a mapping, and make any access to it a segmentation fault."""
     flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_FIXED

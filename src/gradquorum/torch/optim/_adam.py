@@ -11,19 +11,25 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
+from torch.optim.adam import adam
+from torch.optim.adamw import adamw
 
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Floats
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.system import pages
 from gradquorum.tables import optimizers
 from gradquorum.torch.layouts import as_dense
 from gradquorum.torch.optim._base import FusedOptimizer, Group
 from gradquorum.torch.optim._steps import as_matrix, gradient_of, is_covered, is_covered_gradient
+from gradquorum.torch.tensors import COVERED_DTYPES
 from gradquorum.torch.weights.keyed import is_keyed
 from gradquorum.torch.weights.sparsified import MOMENTS, SparsifiedWeight, settle
 
 _SMALLEST_EPS = 1e-20
 """With a smaller eps, the result depends on how numbers underflow. That is left to PyTorch."""
+_SMALL = 1 << 16
+"""Parameters with fewer elements go to PyTorch's fused kernel, which takes them all in one call."""
 
 
 class DenseAdam(FusedOptimizer):
@@ -39,6 +45,33 @@ class DenseAdam(FusedOptimizer):
             return False
         is_finite = math.isfinite(group["lr"] + group["eps"] + group["weight_decay"])
         return is_finite and group["eps"] >= _SMALLEST_EPS and all(0 <= beta < 1 for beta in group["betas"])
+
+    def _prepare_group(self, group: Group) -> tuple[list[Callable[[], None]], list[Tensor]]:
+        if not self._covers_options(group):
+            return super()._prepare_group(group)
+        small, others = [], []
+        for parameter in group["params"]:
+            if _is_small_and_plain(parameter, state := self.state.get(parameter, {})):
+                small.append((parameter, parameter.grad, state["exp_avg"], state["exp_avg_sq"], state["step"]))
+            else:
+                others.append(parameter)
+        steps, rest = super()._prepare_group({**group, "params": others})
+        if small:
+            steps.append(partial(self._step_together, group, *map(list, zip(*small, strict=True))))
+        return steps, rest
+
+    @torch.no_grad()
+    def _step_together(self, group: Group, *columns: list[Tensor]) -> None:
+        parameters, grads, means, squares, counts = columns
+        beta1, beta2 = map(float, group["betas"])
+        options: dict[str, Any] = {name: float(group[name]) for name in ("lr", "eps", "weight_decay")}
+        options.update(beta1=beta1, beta2=beta2, amsgrad=False, maximize=group["maximize"], fused=True)
+        torch.autograd.graph.increment_version(parameters)
+        step = adamw if self._decouples_decay(group) else adam
+        step(parameters, grads, means, squares, [], counts, **options)
+
+    def _decouples_decay(self, group: Group) -> bool:
+        return bool(group.get("decoupled_weight_decay", isinstance(self, torch.optim.AdamW)))
 
     def _prepare_step(self, group: Group, parameter: Tensor, covers_options: bool) -> Callable[[], None] | None:
         if is_keyed(parameter):
@@ -56,8 +89,7 @@ class DenseAdam(FusedOptimizer):
             moments = [state[name] for name in MOMENTS if name in state]
             is_complete = not state or (len(moments) == 2 and type(state.get("step")) is Tensor)
             fits = is_complete and is_covered(parameter, moments)
-            if not fits or (moments and not parameter.shape == moments[0].shape == moments[1].shape):
-                self._check_state(parameter)
+            self._check_state(parameter)
         if covers_options and fits:
             gradient = gradient_of(parameter, negate=group["maximize"], merges=True)
             return partial(self._step_parameter, group, parameter, *gradient)
@@ -69,7 +101,7 @@ class DenseAdam(FusedOptimizer):
         state = self.state[parameter]
         if not state:
             dtype = torch.float32 if group["fused"] else torch.promote_types(torch.get_default_dtype(), torch.float32)
-            moments = {name: torch.zeros_like(parameter) for name in MOMENTS}
+            moments = {name: _new_moment(parameter) for name in MOMENTS}
             state.update(step=torch.zeros((), dtype=dtype, device="cpu"), **moments)
         count = float(state["step"]) + 1
         state["step"].fill_(count)
@@ -88,7 +120,7 @@ class DenseAdam(FusedOptimizer):
         lr, decay = float(group["lr"]), float(group["weight_decay"])
         root = math.sqrt(1 - beta2**count)
         numbers = lr * root / (1 - beta1**count), float(group["eps"]) * root, beta1, beta2
-        if decay and group.get("decoupled_weight_decay", isinstance(self, torch.optim.AdamW)):
+        if self._decouples_decay(group):
             return AdamStep(*numbers, keep=1 - lr * decay)
         return AdamStep(*numbers, penalty=decay)
 
@@ -115,3 +147,24 @@ class DenseAdam(FusedOptimizer):
         if type(parameter) is SparsifiedWeight:
             state = self.state[parameter]
             state.update({name: state[name].clone() for name in MOMENTS if name in state})
+
+
+def _new_moment(parameter: Tensor) -> Tensor:
+    moment = torch.empty_like(parameter)
+    pages.prefer_huge(moment.data_ptr(), moment.nbytes)
+    return moment.zero_()
+
+
+def _is_small_and_plain(parameter: Tensor, state: dict[str, Any]) -> bool:
+    """Tell whether PyTorch's fused kernel may step a parameter. That kernel checks neither shapes nor strides."""
+    if (
+        type(parameter) is not torch.nn.Parameter
+        or parameter.numel() >= _SMALL
+        or type(state.get("step")) is not Tensor
+    ):
+        return False
+    dtype, shape = parameter.dtype, parameter.shape
+    for one in parameter.grad, state.get("exp_avg"), state.get("exp_avg_sq"):
+        if type(one) is not Tensor or one.dtype is not dtype or one.shape != shape or not one.is_contiguous():
+            return False
+    return dtype in COVERED_DTYPES and parameter.is_cpu and parameter.is_contiguous()

@@ -85,21 +85,28 @@ class FusedOptimizer:
         """Check all parameters, and only then step them."""
         steps, unfused = [], []
         for group in self.param_groups:
-            covers_options, rest = self._covers_options(group), []
-            for parameter in group["params"]:
-                if parameter.grad is None:
-                    continue
-                step = self._prepare_step(group, parameter, covers_options)
-                if step is None:
-                    rest.append(parameter)
-                else:
-                    steps.append(step)
+            ours, rest = self._prepare_group(group)
+            steps += ours
             if rest:
                 unfused.append({**group, "params": rest})
         if unfused:  # These come first, because PyTorch may refuse them.
             self._step_unfused(unfused)
         for step in steps:
             step()
+
+    def _prepare_group(self, group: Group) -> tuple[list[Callable[[], None]], list[Tensor]]:
+        """Return what steps a group by the kernels, and those of its parameters that are left to PyTorch."""
+        covers_options = self._covers_options(group)
+        steps, rest = [], []
+        for parameter in group["params"]:
+            if parameter.grad is None:
+                continue
+            step = self._prepare_step(group, parameter, covers_options)
+            if step is None:
+                rest.append(parameter)
+            else:
+                steps.append(step)
+        return steps, rest
 
     def _covers_options(self, group: Group) -> bool:
         return engine_name == "native" and not any(group.get(name) for name in self._uncovered_options)
