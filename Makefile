@@ -258,7 +258,7 @@ $(ALL)/.torchrec: $(ALL)/.group-frameworks $(ALL)/.group-rivals
 	@$(PIP_INSTALL) --no-deps tqdm torchrec==1.8.0 && touch $@
 
 BENCH := $(if $(RIVALS),$(ALL),$(MAIN))
-bench: $(BENCH)/.package $(if $(RIVALS),$(BENCH)/.group-frameworks $(BENCH)/.torchrec $(BENCH)/.group-ray) ## the benchmarks (BENCH_ARGS, RIVALS=1)
+bench: $(BENCH)/.package $(if $(RIVALS),$(BENCH)/.group-frameworks $(BENCH)/.group-models $(BENCH)/.group-tutorial $(BENCH)/.torchrec $(BENCH)/.group-ray) ## the benchmarks (BENCH_ARGS, RIVALS=1)
 	$(BENCH)/bin/python -m benchmarks $(BENCH_ARGS)
 
 sanitize: sanitize-cpp sanitize-python ## C++ and Python tests under AddressSanitizer, UBSan and ThreadSanitizer

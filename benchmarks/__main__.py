@@ -16,6 +16,7 @@ from benchmarks.report import Options, environment, environment_line
 from gradquorum.core.engine import available_engines
 
 QUESTIONS = (
+    "dense_adam",
     "step",
     "handing_out",
     "keyed",
@@ -33,7 +34,7 @@ QUESTIONS = (
     "shapes",
     "adapters",
 )
-"""In this order: frameworks are loaded by the last two only, and by the processes of `step`, `keyed` and `ray_step`."""
+"""In this order: frameworks are loaded by the last two only, and by the processes that others start."""
 
 
 def parse() -> argparse.Namespace:

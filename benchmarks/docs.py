@@ -7,7 +7,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from benchmarks import plot, rivals, scaling
+from benchmarks import bench_dense_adam, plot, rivals, scaling
 from benchmarks.bench_step import HEADLINES
 from benchmarks.report import Figure, environment_line, figures_table, figures_tables
 
@@ -15,11 +15,19 @@ ROOT = Path(__file__).parents[1]
 STEPS, ROUNDS = "benchmarks/results/steps.json", "benchmarks/results/rounds.json"
 RAY_STEPS, HANDING_OUT = scaling.RESULTS, "benchmarks/results/handing_out.json"
 KEYED = "benchmarks/results/keyed.json"
-RENEWED_ALONE = {"step": STEPS, "handing_out": HANDING_OUT, "keyed": KEYED, "ray_step": RAY_STEPS}
+DENSE_ADAM = "benchmarks/results/dense_adam.json"
+RENEWED_ALONE = {
+    "dense_adam": DENSE_ADAM,
+    "step": STEPS,
+    "handing_out": HANDING_OUT,
+    "keyed": KEYED,
+    "ray_step": RAY_STEPS,
+}
 """The questions that can be run without the others, each with the file of its results. All others are in `ROUNDS`."""
 _RESULTS = (*RENEWED_ALONE.values(), ROUNDS)
 BEGIN, END = "<!-- figures of make bench: begin -->", "<!-- figures of make bench: end -->"
 SECTIONS = {
+    "Dense tables with Adam": ("dense_adam",),
     "Whole steps": ("step",),
     "Handing batches out": ("handing_out",),
     "Keyed tables": ("keyed",),
@@ -38,7 +46,7 @@ COMMAND = "make bench RIVALS=1 BENCH_ARGS=--write-docs"
 
 def missing() -> list[str]:
     """Return what a run for the documents needs and does not have here."""
-    lines = rivals.missing()
+    lines = rivals.missing() + bench_dense_adam.missing()
     if importlib.util.find_spec("matplotlib") is None:
         lines.append("matplotlib is not installed")
     if importlib.util.find_spec("fbgemm_gpu") is None:
@@ -84,7 +92,14 @@ def pages(runs: dict[str, Any]) -> dict[str, str]:
     env, headlines = steps["environment"], [f for f in _figures(steps, "step") if f.case in HEADLINES]
     medians = [Figure(figure.what, figure.median, None, figure.case) for figure in headlines]
     machine = f"{env['cpu']}, {env['num_cpus']} cores; [versions, method and all figures](docs/benchmarks.md)."
+    dense = [
+        Figure(figure.what, figure.median, None, figure.case)
+        for figure in _figures(runs[DENSE_ADAM], "dense_adam")
+        if figure.what in bench_dense_adam.HEADLINES
+    ]
+    tables = figures_table(dense, "dense tables"), figures_table(medians, "`sparse=True`: our speed against")
     parts = [
+        f"{_source(runs[DENSE_ADAM])}\n\n{summary(runs[DENSE_ADAM])}",
         f"{_source(steps)}\n\n![A step by phase](steps.svg)\n\n{summary(steps)}",
         "![Loss against time](losses.svg)\n",
         f"{_source(runs[HANDING_OUT], env)}\n\n{summary(runs[HANDING_OUT])}",
@@ -93,7 +108,7 @@ def pages(runs: dict[str, Any]) -> dict[str, str]:
         f"{_source(rounds, env)}\n\n![How many times longer others take](shapes.svg)\n\n{summary(rounds)}",
     ]
     figures = {
-        "README.md": f"![A step by phase](docs/steps.svg)\n\n{figures_table(medians, 'our speed against')}\n{machine}",
+        "README.md": "\n".join([*tables, machine]),
         "docs/benchmarks.md": "\n".join(parts),
         "docs/ray.md": scaling.describe(_data(on_ray, "ray_step"), on_ray["environment"]["num_cpus"]),
     }

@@ -13,7 +13,7 @@ def trained(optimizer_code, loop_code, batch_size):
     class Model(torch.nn.Module):
         def __init__(self):
             super().__init__()
-            self.user, self.item = (torch.nn.Embedding(10, 4, sparse=True, dtype=torch.float64) for _ in range(2))
+            self.user, self.item = (torch.nn.Embedding(10_000, 4, dtype=torch.float64) for _ in range(2))
 
         def forward(self, users, items):
             return (self.user(users) * self.item(items)).sum(1)
@@ -30,7 +30,7 @@ def trained(optimizer_code, loop_code, batch_size):
 def test_import_and_pool_train_as_the_program_before_them():
     (their_optimizer, our_optimizer), (loop, pool) = sides_of(block("readme-import")), sides_of(block("readme-pool"))
     before, after = trained(their_optimizer, loop, 16), trained(our_optimizer, pool, 8)
-    assert (type(before["optimizer"]), type(after["optimizer"])) == (torch.optim.Adagrad, gq.torch.optim.Adagrad)
+    assert (type(before["optimizer"]), type(after["optimizer"])) == (torch.optim.AdamW, gq.torch.optim.AdamW)
     assert after["pool"].step == 4
     torch.testing.assert_close(after["model"].state_dict(), before["model"].state_dict())
 

@@ -1,0 +1,1 @@
+"""Models with dense tables and Adam, as their authors wrote them."""

@@ -1,0 +1,115 @@
+"""The models, and their data: each noun of WordNet with all that it is a kind of."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from examples.wordnet import WORDNET, read_kinds
+
+NOUNS = 82_115
+
+
+class Program(NamedTuple):
+    """A model and its loop. A batch has the columns noun, relation, kind, and a noun drawn at random."""
+
+    model: nn.Module
+    loss_of: Callable[[nn.Module, Tensor], Tensor]
+    batch_size: int
+    num_copies: int = 1
+    """The pairs are spread over so many copies of the graph, for larger tables."""
+    clips: bool = False
+
+
+@functools.cache
+def facts(num_copies: int) -> Tensor:
+    """Return all 743,241 pairs in a seeded order. The relation says whether the kind is one level above the noun."""
+    kinds = read_kinds(WORDNET)
+    ids = {noun: number for number, noun in enumerate(kinds)}
+    triples = torch.tensor(
+        [
+            (ids[noun], len(kinds[kind]) + 1 == len(its), ids[kind])
+            for noun, its in kinds.items()
+            for kind in sorted(its)
+        ]
+    )
+    torch.manual_seed(0)
+    triples = triples[torch.randperm(len(triples))]
+    triples[:, ::2] += NOUNS * torch.randint(num_copies, (len(triples), 1))
+    return torch.cat([triples, torch.randint(NOUNS * num_copies, (len(triples), 1))], 1)
+
+
+def _true_and_false(batch: Tensor) -> Tensor:
+    return torch.cat([batch[:, :3], batch[:, [3, 1, 2]]])
+
+
+def _ranking_loss(scores: Tensor) -> Tensor:
+    true, false = scores.view(2, -1)
+    return functional.softplus(false - true).mean()
+
+
+def _two_tables(num_rows: int) -> nn.Module:
+    return nn.ModuleList(nn.Embedding.from_pretrained(torch.randn(num_rows, 64) / 200, freeze=False) for _ in range(2))
+
+
+def bpr(num_copies: int, clips: bool = False) -> Program:
+    def loss_of(model: nn.Module, batch: Tensor) -> Tensor:
+        return _ranking_loss((model[0](batch[:, [0, 3]].T) * model[1](batch[:, 2])).sum(-1))
+
+    return Program(_two_tables(NOUNS * num_copies), loss_of, 2048, num_copies, clips)
+
+
+def complex_of_pyg() -> Program:
+    from torch_geometric.nn import ComplEx
+
+    return Program(ComplEx(NOUNS, 2, 50), lambda model, batch: _ranking_loss(model(*_true_and_false(batch).T)), 1000)
+
+
+def transe_of_pykeen() -> Program:
+    from pykeen.models import TransE
+    from pykeen.triples import KGInfo
+
+    model = TransE(triples_factory=KGInfo(NOUNS, 2, False), random_seed=0)
+    return Program(model, lambda model, batch: _ranking_loss(model.score_hrt(_true_and_false(batch))), 256)
+
+
+def deepfm_of_torchfm() -> Program:
+    from torchfm.model.dfm import DeepFactorizationMachineModel
+
+    model = DeepFactorizationMachineModel([10 * NOUNS, 2, 10 * NOUNS], 16, (16, 16), 0.0)
+    return Program(model, lambda model, batch: _ranking_loss(model(_true_and_false(batch))), 1024, 10)
+
+
+def small_tables() -> Program:
+    def loss_of(model: nn.Module, batch: Tensor) -> Tensor:
+        triples, (*tables, head) = _true_and_false(batch), model
+        rows = [table(triples[:, i % 2 * 2] % table.num_embeddings) for i, table in enumerate(tables)]
+        return _ranking_loss(head(torch.cat(rows, 1)))
+
+    tables = [nn.Embedding(int(size), 16) for size in torch.logspace(1, 3.5, 26)]
+    head = nn.Sequential(nn.Linear(26 * 16, 64), nn.ReLU(), nn.Linear(64, 1))
+    return Program(nn.ModuleList([*tables, head]), loss_of, 128)
+
+
+def softmax_over_all() -> Program:
+    def loss_of(model: nn.Module, batch: Tensor) -> Tensor:
+        return functional.cross_entropy(model(batch[:, 0]) @ model.weight.T, batch[:, 2])
+
+    return Program(_two_tables(NOUNS)[0], loss_of, 64)
+
+
+PROGRAMS: dict[str, Callable[[], Program]] = {
+    "BPR, 82,000 rows a table": lambda: bpr(1),
+    "BPR, 820,000 rows": lambda: bpr(10),
+    "the same with `clip_grad_norm_`": lambda: bpr(10, clips=True),
+    "torchfm's DeepFM, 1.6 M rows": deepfm_of_torchfm,
+    "PyG's ComplEx": complex_of_pyg,
+    "pykeen's TransE, which rescales its table in each step": transe_of_pykeen,
+    "26 small tables": small_tables,
+    "a softmax over all rows": softmax_over_all,
+}
