@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import time
 from collections.abc import Mapping
@@ -16,8 +17,25 @@ from gradquorum.targets.ray.cluster import connected_ray, connection, shut_down_
 
 _SMALL_BYTES = 100_000
 """A larger parcel goes into Ray's object store, which sends it to each node once. So does any larger argument."""
-_MAX_PIECES = 8
-"""A task has only one reader. Up to so many small arguments cost less than one object in the store."""
+_MAX_PIECES = 64
+"""A request has only one reader. Up to so many small arguments cost less than one object in the store."""
+
+_logger = logging.getLogger("gradquorum")
+
+
+def actor_options(num_threads: int, worker_options: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Return the options of a pool's actors. Reserved cores do not become threads, since that would change bits."""
+    options = {"num_cpus": num_threads, **(worker_options or {})}
+    num_cpus = options["num_cpus"]
+    if isinstance(num_cpus, int | float) and num_cpus >= num_threads + 1:
+        _logger.warning(
+            "worker_options reserves %g cores for each worker, which computes on only %d; to use them all, give "
+            "threads_per_worker=%d in place of num_cpus",
+            num_cpus,
+            num_threads,
+            num_cpus,
+        )
+    return options
 
 
 class _Actor:

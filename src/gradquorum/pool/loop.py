@@ -19,7 +19,7 @@ from gradquorum.core.errors import ClosedError, InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_count, check_flag, check_timeout
 from gradquorum.core.inputs.arrays import as_real
 from gradquorum.core.system.signals import HeldSignals
-from gradquorum.pool.actors import ActorCrew
+from gradquorum.pool.actors import ActorCrew, actor_options
 from gradquorum.pool.crew import AbstractCrew, InlineCrew, worker_environment
 from gradquorum.pool.dispatcher import Dispatcher, Plan
 from gradquorum.pool.pickling import StaysInChief
@@ -206,9 +206,7 @@ class Chief:
         if self.is_inline:
             crew = InlineCrew()
         elif is_on_ray:
-            crew = ActorCrew(
-                {"num_cpus": self.num_threads, **(worker_options or {})}, worker_environment(self.num_threads)
-            )
+            crew = ActorCrew(actor_options(self.num_threads, worker_options), worker_environment(self.num_threads))
         else:
             crew = ProcessCrew(modules, worker_environment(self.num_threads))
         self._end = weakref.finalize(self, _close_crew, crew, self._process)

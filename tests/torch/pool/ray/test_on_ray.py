@@ -33,7 +33,7 @@ def test_program_on_the_page_trains_and_resumes(ray_cluster, ray_pool, tmp_path,
     with pytest.raises(KeyboardInterrupt):
         exec(program, {"__name__": "__main__"})
     with ray_pool.used():  # no new actors: they take seconds to start
-        exec(program.replace("WorkerPool(model, 2,", "WorkerPool(model, 0,"), names := {"__name__": "__main__"})
+        exec(program.replace("num_workers=NUM_NODES", "num_workers=0"), names := {"__name__": "__main__"})
     epochs, losses = zip(*re.findall(r"epoch (\d): loss (.*)", capsys.readouterr().out), strict=True)
     assert epochs == ("0", "1", "2", "3") and float(losses[3]) < min(float(losses[2]), 0.05)
     assert names["pool"].step == names["optimizer"].state[names["model"].user.weight]["step"] == 80
