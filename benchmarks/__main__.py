@@ -18,6 +18,7 @@ from gradquorum.core.engine import available_engines
 QUESTIONS = (
     "dense_adam",
     "step",
+    "pool_cost",
     "handing_out",
     "keyed",
     "table_size",

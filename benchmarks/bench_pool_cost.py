@@ -10,7 +10,7 @@ from benchmarks.bench_step import output_of
 from benchmarks.report import Figure, Options, Report, figures_tables
 
 MODELS = ("towers", "dlrm", "gru")
-ON_RAY = (*MODELS, "dlrm,fetch", "towers,large", "dlrm,large")
+ON_RAY = (*MODELS, "dlrm,fetch", "towers,large", "dlrm,large", "gru,large")
 ROLES = ("worker", "chief", "shard", "raylet", "coordinator", "rest")
 
 Timing = dict[str, float]

@@ -7,10 +7,9 @@ import statistics
 import sys
 from typing import Any
 
-from benchmarks import scaling
 from benchmarks.bench_step import output_of
 from benchmarks.ray_step.blocks import BARE, LARGE, POOL, SMALL, Block, medians, name_of, phases_table, relative_times
-from benchmarks.report import Figure, Options, Report, figures_tables, num_cores
+from benchmarks.report import Figure, Options, Report, figures_tables
 
 STRAGGLERS = "stragglers"
 ARGUMENTS = {
@@ -41,7 +40,7 @@ def run(options: Options) -> Report:
     for num_rows in TABLE_SIZES:
         resident = report.data[f"bytes with {num_rows} rows"] = compare("--memory", "--shards=2", f"--rows={num_rows}")
         report.figures += memory_figures(num_rows, resident)
-    report.text += [figures_tables(report.figures), scaling.describe(report.data, num_cores())]
+    report.text.append(figures_tables(report.figures))
     return report
 
 

@@ -10,15 +10,17 @@ from typing import Any
 from benchmarks import bench_dense_adam, plot, rivals, scaling
 from benchmarks.bench_step import HEADLINES
 from benchmarks.report import Figure, environment_line, figures_table, figures_tables
+from benchmarks.scaling import POOL_COST, RAY_STEPS
 
 ROOT = Path(__file__).parents[1]
 STEPS, ROUNDS = "benchmarks/results/steps.json", "benchmarks/results/rounds.json"
-RAY_STEPS, HANDING_OUT = scaling.RESULTS, "benchmarks/results/handing_out.json"
+HANDING_OUT = "benchmarks/results/handing_out.json"
 KEYED = "benchmarks/results/keyed.json"
 DENSE_ADAM = "benchmarks/results/dense_adam.json"
 RENEWED_ALONE = {
     "dense_adam": DENSE_ADAM,
     "step": STEPS,
+    "pool_cost": POOL_COST,
     "handing_out": HANDING_OUT,
     "keyed": KEYED,
     "ray_step": RAY_STEPS,
@@ -29,6 +31,7 @@ BEGIN, END = "<!-- figures of make bench: begin -->", "<!-- figures of make benc
 SECTIONS = {
     "Dense tables with Adam": ("dense_adam",),
     "Whole steps": ("step",),
+    "What a pool costs": ("pool_cost",),
     "Handing batches out": ("handing_out",),
     "Keyed tables": ("keyed",),
     "Whole steps on Ray": ("ray_step",),
@@ -102,6 +105,7 @@ def pages(runs: dict[str, Any]) -> dict[str, str]:
         f"{_source(runs[DENSE_ADAM])}\n\n{summary(runs[DENSE_ADAM])}",
         f"{_source(steps)}\n\n![A step by phase](steps.svg)\n\n{summary(steps)}",
         "![Loss against time](losses.svg)\n",
+        f"{_source(runs[POOL_COST], env)}\n\n{summary(runs[POOL_COST])}",
         f"{_source(runs[HANDING_OUT], env)}\n\n{summary(runs[HANDING_OUT])}",
         f"{_source(runs[KEYED], env)}\n\n{summary(runs[KEYED])}",
         f"{_source(on_ray, env)}\n\n{summary(on_ray)}",
@@ -110,7 +114,7 @@ def pages(runs: dict[str, Any]) -> dict[str, str]:
     figures = {
         "README.md": "\n".join([*tables, machine]),
         "docs/benchmarks.md": "\n".join(parts),
-        "docs/ray.md": scaling.describe(_data(on_ray, "ray_step"), on_ray["environment"]["num_cpus"]),
+        "docs/ray.md": scaling.describe(runs, scaling.Node()),
     }
     return {path: replace_between_marks((ROOT / path).read_text(), new, path) for path, new in figures.items()}
 

@@ -1,133 +1,134 @@
-"""A model of the synchronous step of `gq.Parameters` on a Ray cluster, with the costs measured on one machine.
+"""An estimate of a pool's speed on a Ray cluster with one worker for each node, from costs measured on one machine.
 
-It counts each process's calls and bytes in a step. The CPU time of a call and of a byte comes from the benchmark
-`ray_step`, with one shard at two sizes of batch. The stages of a step do not overlap, and nobody straggles.
+The CPU time of each role for a large batch comes from the benchmark `pool_cost`, which has one shard. That of the calls
+to further shards comes from `ray_step`. The stages of a step do not overlap, and nobody straggles.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import math
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from benchmarks.measure import digits
-from benchmarks.ray_step.blocks import LARGE, SMALL, name_of
+from benchmarks.ray_step.blocks import SMALL, name_of
 from benchmarks.report import table
 
-RESULTS = "benchmarks/results/ray_steps.json"
-WORKERS = (10, 100, 1000)
-GIGABITS = 10.0
-MARK_BYTES = 200
-"""For each worker, in the coordinator's call that updates a shard."""
+RAY_STEPS = "benchmarks/results/ray_steps.json"
+POOL_COST = "benchmarks/results/pool_cost.json"
+NODES = (4, 16, 64)
+HEAVIER = 30
+"""The last row of the table is for a model that computes so many times as long as dlrm, on the same rows."""
 
 
-class Load(NamedTuple):
-    num_workers: int
-    num_shards: int
-    num_bytes: float
-    """In a worker's gradient, and as many in its lookup."""
+class Size(NamedTuple):
+    """The size of a large batch."""
 
-    def calls(self) -> dict[str, int]:
-        """Return the calls that one process of each role makes or serves in a step."""
-        workers, shards = self.num_workers, self.num_shards
-        return {
-            "worker": 2 * shards + 2,  # lookup and put; offer and wait_published
-            "shard": 2 * workers + 1,  # lookup and put; update
-            "coordinator": 2 * workers + shards + 1,
-            "chief": 1,  # update
-        }
-
-    def row_bytes(self) -> dict[str, float]:
-        """Return the bytes of rows that one process sends and receives in a step, for the roles that see any."""
-        return {"worker": 2 * self.num_bytes, "shard": 2 * self.num_bytes * self.num_workers / self.num_shards}
+    num_examples: int
+    row_bytes: float
+    """Its distinct rows with their ids. They travel twice: as a lookup, and as a gradient."""
+    chief_bytes: float
+    """The batch itself, the dense parameters and their gradient."""
 
 
-class Cost(NamedTuple):
-    """A role's CPU seconds. Those of a byte include a worker's arithmetic, and a shard's merge and optimizer."""
+SIZES = {"towers": Size(65536, 10.3e6, 2.36e6), "dlrm": Size(8192, 50.7e6, 7.09e6), "gru": Size(1024, 4.29e6, 0.622e6)}
 
+
+class Node(NamedTuple):
+    num_cores: int = 8
+    gigabits: float = 10.0
+
+
+class Costs(NamedTuple):
+    """CPU seconds for one batch."""
+
+    compute: float
+    """The forward and backward pass of one process. Only this and `update` are divided among a node's cores."""
+    update: float
+    """The optimizer of one process."""
+    worker: float
+    """What a worker and its raylet spend beyond `compute`."""
+    shard: float
+    chief: float
+    """With the coordinator."""
     call: float
-    byte: float
+    """At each end of a small call."""
 
 
-def fit(measured: dict[str, Any]) -> dict[str, Cost]:
-    """Return the costs that give each role's measured CPU time with one shard."""
-    small, large = (measured[batches][name_of(2, 2, 1)] for batches in (SMALL, LARGE))
-    light, heavy = Load(2, 1, small["bytes"]), Load(2, 1, large["bytes"])
-    costs = {}
-    for role, calls in light.calls().items():
-        few, many = light.row_bytes().get(role, 0), heavy.row_bytes().get(role, 0)
-        byte = (large["cpu"][role] - small["cpu"][role]) / (many - few) if many else 0.0
-        costs[role] = Cost((small["cpu"][role] - few * byte) / calls, byte)
-    return costs
+def costs_of(model: str, pool_cost: dict[str, Any], ray_step: dict[str, Any]) -> Costs:
+    """Return a model's costs, given the results of the two benchmarks."""
+    measured = pool_cost["Ray"][f"{model},large"]
+    alone = measured["alone"]
+    pool = measured["pool"]
+    compute = alone["chief"] - alone["optimizer"]
+    return Costs(
+        compute=compute,
+        update=alone["optimizer"],
+        worker=max(pool["worker"] - compute, 0) + pool["raylet"],
+        shard=pool["shard"],
+        chief=pool["chief"] + pool["coordinator"],
+        call=ray_step[SMALL][name_of(2, 2, 1)]["cpu"]["shard"] / 5,  # It serves two lookups, two puts and an update.
+    )
 
 
-def stages(load: Load, costs: dict[str, Cost], gigabits: float, num_cores: float = math.inf) -> dict[str, float]:
-    """Return the seconds of each stage of a step. A process uses at most one of the cores, and has its own link."""
-    calls, row_bytes = load.calls(), load.row_bytes()
-    seconds = {}
-    for role, cost in costs.items():
-        num_processes = {"worker": load.num_workers, "shard": load.num_shards}.get(role, 1)
-        cpu = calls[role] * cost.call + row_bytes.get(role, 0) * cost.byte
-        seconds[role] = cpu * max(1, num_processes / num_cores)
-    marks = MARK_BYTES * load.num_workers * load.num_shards
-    return seconds | {"network": (max(row_bytes.values()) + marks) * 8 / (gigabits * 1e9)}
+def stages(costs: Costs, size: Size, node: Node, num_nodes: int, num_shards: int) -> dict[str, float]:
+    """Return the seconds of each stage of a step that has one batch for each node."""
+    further_calls = 2 * (num_shards - 1) * costs.call
+    row_bytes = 2 * size.row_bytes * num_nodes / min(num_shards, num_nodes)
+    return {
+        "workers": costs.compute / node.num_cores + costs.worker + further_calls,
+        "shards": (costs.shard + further_calls) * num_nodes / num_shards,
+        "chief": costs.chief * num_nodes + (num_shards - 1) * costs.call,
+        "network": (row_bytes + size.chief_bytes * num_nodes) * 8 / (node.gigabits * 1e9),
+    }
 
 
-def check(measured: dict[str, Any], num_cores: int) -> dict[int, list[float]]:
-    """Return the model's time of a step over the measured one, by number of shards, for small and large batches."""
-    costs, ratios = fit(measured), {}
-    for num_shards in (1, 2):
-        runs = (measured[batches][name_of(2, 2, num_shards)] for batches in (SMALL, LARGE))
-        ratios[num_shards] = [
-            sum(stages(Load(2, num_shards, run["bytes"]), costs, math.inf, num_cores).values()) / run["step"]
-            for run in runs
-        ]
-    return ratios
+def fastest(costs: Costs, size: Size, node: Node, num_nodes: int) -> dict[str, float]:
+    """Return the stages with the best number of shards, of which each needs a core."""
+    each = (stages(costs, size, node, num_nodes, count + 1) for count in range(num_nodes * node.num_cores))
+    return min(each, key=lambda seconds: sum(seconds.values()))
 
 
-def fastest(num_workers: int, num_bytes: float, costs: dict[str, Cost], gigabits: float) -> Load:
-    """Return the load with the power of two of shards that makes a step shortest."""
-    loads = (Load(num_workers, 2**power, num_bytes) for power in range(num_workers.bit_length()))
-    return min(loads, key=lambda load: sum(stages(load, costs, gigabits).values()))
+def speeds(costs: Costs, size: Size, node: Node, nodes: Sequence[int]) -> list[float]:
+    """Return the examples a second of one process on one node, and then of each cluster."""
+    alone = size.num_examples * node.num_cores / (costs.compute + costs.update)
+    return [alone, *(size.num_examples * count / sum(fastest(costs, size, node, count).values()) for count in nodes)]
 
 
-def describe(measured: dict[str, Any], num_cores: int, gigabits: float = GIGABITS, workers: Any = WORKERS) -> str:
-    """Return the table of the model and its check, in Markdown."""
-    costs, num_bytes, rows = fit(measured), measured[LARGE][name_of(2, 2, 1)]["bytes"], []
-    for num_workers in workers:
-        load = fastest(num_workers, num_bytes, costs, gigabits)
-        seconds = stages(load, costs, gigabits)
-        step, limit = sum(seconds.values()), max(seconds, key=seconds.__getitem__)
-        share = f"{limit}, {seconds[limit] / step:.0%}"
-        rows.append([f"{num_workers:,}", str(load.num_shards), digits(step * 1e3), share])
-    one, two = (" and ".join(f"{ratio:.2f}" for ratio in pair) for pair in check(measured, num_cores).values())
+def describe(runs: dict[str, Any], node: Node, nodes: Sequence[int] = NODES) -> str:
+    """Return the estimate in Markdown, given the stored runs by path."""
+    measured = runs[POOL_COST]["questions"]["pool_cost"], runs[RAY_STEPS]["questions"]["ray_step"]
+    models = {name: (costs_of(name, *measured), size) for name, size in SIZES.items()}
+    costs, size = models["dlrm"]
+    models[f"dlrm, computing {HEAVIER} times as long"] = costs._replace(compute=HEAVIER * costs.compute), size
+    rows = []
+    for name, (costs, size) in models.items():
+        last = fastest(costs, size, node, nodes[-1])
+        cells = [f"{float(f'{speed / 1e3:.2g}'):,g}" for speed in speeds(costs, size, node, nodes)]
+        rows.append([name, f"{size.num_examples:,}", *cells, max(last, key=last.__getitem__)])
+    heads = ["model", "batch", "one machine", *(f"{count} nodes" for count in nodes), f"longest stage at {nodes[-1]}"]
     return (
-        f"With gradients of {num_bytes / 1e6:.1f} MB, {gigabits:g} Gbit/s links and the best number of shards:\n\n"
-        f"{table(['workers', 'shards', 'step, ms', 'longest stage'], rows)}\n"
-        f"On the benchmark's machine, with small and large batches, the model gives {one} times the measured step\n"
-        f"for one shard, and {two} for two, which were not fitted.\n"
+        f"Thousands of examples a second, with {node.num_cores} cores and {node.gigabits:g} Gbit/s for each node, and "
+        f"the best number of shards:\n\n{table(heads, rows)}"
     )
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.scaling", description=__doc__)
-    parser.add_argument("--workers", type=int, nargs="+", default=WORKERS)
-    parser.add_argument("--gigabits", type=float, default=GIGABITS, help="a second, of each process's link")
+    parser.add_argument("--nodes", type=int, nargs="+", default=NODES)
+    parser.add_argument("--cores", type=int, default=Node().num_cores, help="of each node")
+    parser.add_argument("--gigabits", type=float, default=Node().gigabits, help="a second, of each node's link")
     parser.add_argument(
         "--results",
         type=Path,
-        default=Path(__file__).parents[1] / RESULTS,
         metavar="FILE",
-        help="written by `python -m benchmarks --only ray_step --json FILE` (default: the run that the docs show)",
+        help="written by `python -m benchmarks --only pool_cost ray_step --json FILE` (default: what the docs show)",
     )
     given = parser.parse_args()
-    run = json.loads(given.results.read_text())
-    measured = run["questions"]["ray_step"]
-    rows = [[role, digits(cost.call * 1e3), digits(cost.byte * 1e9)] for role, cost in fit(measured).items()]
-    print(table(["CPU time", "ms a call", "ms a MB"], rows))
-    print(describe(measured, run["environment"]["num_cpus"], given.gigabits, given.workers))
+    root = Path(__file__).parents[1]
+    runs = {path: json.loads((given.results or root / path).read_text()) for path in (POOL_COST, RAY_STEPS)}
+    print(describe(runs, Node(given.cores, given.gigabits), given.nodes))
 
 
 if __name__ == "__main__":

@@ -6,10 +6,12 @@ import numpy as np
 import pytest
 
 from benchmarks import bench_ray_step, scaling
-from benchmarks.ray_step.blocks import BARE, LARGE, POOL, SMALL, name_of
-from benchmarks.scaling import Cost, Load
+from benchmarks.ray_step.blocks import BARE, POOL, SMALL, name_of
+from benchmarks.scaling import Costs, Node, Size
 
-COSTS = {"worker": Cost(3e-4, 2e-9), "shard": Cost(5e-4, 1e-9), "coordinator": Cost(4e-4, 0), "chief": Cost(6e-4, 0)}
+COSTS = Costs(compute=80, update=16, worker=7, shard=30, chief=3, call=1)
+SIZE = Size(num_examples=1200, row_bytes=5e9, chief_bytes=1e9)
+NODE = Node(num_cores=8, gigabits=8)
 
 
 def test_time_is_for_each_gradient_used_between_blocks_of_one_turn():
@@ -27,36 +29,33 @@ def test_memory_of_a_shard_is_what_it_has_beyond_an_idle_actor():
     assert [figure.median for figure in bench_ray_step.memory_figures(10, resident)] == [3, 2, 1.1, 1.2]
 
 
-def test_model_counts_calls_and_bytes_of_each_stage():
-    assert scaling.stages(Load(100, 4, 1e6), COSTS, gigabits=8) == pytest.approx(
-        {
-            "worker": 10 * 3e-4 + 2e6 * 2e-9,
-            "shard": 201 * 5e-4 + 50e6 * 1e-9,
-            "coordinator": 205 * 4e-4,
-            "chief": 6e-4,
-            "network": (50e6 + 80_000) / 1e9,
-        }
-    )
+def test_estimate_counts_calls_and_bytes_of_each_stage():
+    expected = {"workers": 10 + 7 + 6, "shards": 4 * (30 + 6), "chief": 48 + 3, "network": 40 + 16}
+    assert scaling.stages(COSTS, SIZE, NODE, num_nodes=16, num_shards=4) == pytest.approx(expected)
 
 
-def test_model_lets_processes_of_one_role_share_the_cores():
-    alone, sharing = (scaling.stages(Load(6, 4, 1e6), COSTS, 10, num_cores) for num_cores in (math.inf, 2))
-    assert [sharing[stage] / alone[stage] for stage in alone] == pytest.approx([3, 2, 1, 1, 1])
+def test_estimate_compares_one_process_with_the_best_number_of_shards():
+    with_three_shards = (10 + 7 + 4) + (30 + 4) / 3 + (3 + 2) + (10 + 1)
+    assert scaling.speeds(COSTS, SIZE, NODE, [1]) == pytest.approx([100, 1200 / with_three_shards])
 
 
-def test_model_finds_costs_again_and_reports_a_step_that_it_misses():
-    def run(num_shards, num_bytes):
-        cpu = scaling.stages(Load(2, num_shards, num_bytes), COSTS, math.inf)
-        return {"cpu": cpu, "bytes": num_bytes, "step": sum(cpu.values()) * num_shards}
-
-    sizes = {SMALL: 1e5, LARGE: 2e6}
-    measured = {batches: {name_of(2, 2, n): run(n, size) for n in (1, 2)} for batches, size in sizes.items()}
-    np.testing.assert_allclose(list(scaling.fit(measured).values()), list(COSTS.values()))
-    assert scaling.check(measured, 2) == {1: pytest.approx([1, 1]), 2: pytest.approx([0.5, 0.5])}
+def test_estimate_takes_its_costs_from_the_results():
+    pool = {"worker": 85, "raylet": 2, "shard": 30, "chief": 2, "coordinator": 1}
+    pool_cost = {"Ray": {"dlrm,large": {"alone": {"chief": 96, "optimizer": 16}, "pool": pool}}}
+    assert scaling.costs_of("dlrm", pool_cost, {SMALL: {name_of(2, 2, 1): {"cpu": {"shard": 5}}}}) == COSTS
 
 
-def test_model_takes_more_shards_only_for_more_bytes():
-    assert [scaling.fastest(100, num_bytes, COSTS, 10).num_shards for num_bytes in (0, 1e6)] == [1, 16]
+@pytest.mark.frameworks
+@pytest.mark.parametrize("name", scaling.SIZES)
+def test_estimate_has_the_sizes_of_the_measured_batches(name):
+    models = pytest.importorskip("benchmarks.step.models")
+    kind = getattr(models, name.title())
+    rng = np.random.default_rng(0)
+    batch = models.Batch.joined([kind.batch(rng, 300_000) for _ in range(8)])
+    row_bytes = sum(len(ids.unique()) for ids in batch.ids) * (8 + 4 * models.DIM)
+    sent = [batch.labels, batch.features, *batch.ids, *batch.lengths, *2 * [*kind(1).dense_parameters().values()]]
+    found = len(batch.labels), row_bytes, sum(one.nbytes for one in sent)
+    assert found == pytest.approx(tuple(scaling.SIZES[name]), rel=0.01)
 
 
 @pytest.mark.frameworks
@@ -69,4 +68,4 @@ def test_bare_actor_pool_and_parameters_make_the_same_training():
     np.testing.assert_allclose(ours["losses"], bare["losses"], atol=1e-4)
     np.testing.assert_allclose(systems[POOL][0]["losses"], bare["losses"], atol=1e-4)
     assert ours["gradients"] == 2
-    assert ours["cpu"].keys() == COSTS.keys()
+    assert ours["cpu"].keys() == {"worker", "shard", "coordinator", "chief"}
