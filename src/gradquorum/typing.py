@@ -7,6 +7,7 @@ from gradquorum.core.rounds.stats import Stats, WorkerStats
 from gradquorum.pool.group_pool import PoolStep
 from gradquorum.pool.loop import Steps
 from gradquorum.pool.schedule import PoolWorkerStats
+from gradquorum.pool.stats import PoolStats
 from gradquorum.tables.keyed import KeyedRows
 from gradquorum.tables.shared import ConsistentTable, SharedTable
 from gradquorum.tables.view import Rows
@@ -19,6 +20,7 @@ __all__ = [
     "DenseWorker",
     "GroupWorker",
     "KeyedRows",
+    "PoolStats",
     "PoolStep",
     "PoolWorkerStats",
     "ReplicaWorker",

@@ -24,7 +24,7 @@ from gradquorum.pool.crew import AbstractCrew, InlineCrew, worker_environment
 from gradquorum.pool.dispatcher import Dispatcher, Plan
 from gradquorum.pool.pickling import StaysInChief
 from gradquorum.pool.processes import ProcessCrew
-from gradquorum.pool.schedule import PoolWorkerStats
+from gradquorum.pool.stats import PoolStats, StepClock
 from gradquorum.pool.worker import Parcel, Task, Worker
 
 S = TypeVar("S")
@@ -124,17 +124,22 @@ class _Batch(NamedTuple):
 class _Supply:
     """Draws the batches of one step after another, and packs each at once: an iterable may reuse its memory."""
 
-    def __init__(self, work: AbstractWork[Any], batches: Iterable[Any], size: int, weight: Any) -> None:
+    def __init__(
+        self, work: AbstractWork[Any], batches: Iterable[Any], size: int, weight: Any, clock: StepClock
+    ) -> None:
+        self._clock = clock
         self._work, self._size, self._weight = work, size, weight
         self._batches = enumerate(batches)
         self._ahead: list[_Batch] | Exception | None = None
 
     def prefetch(self) -> None:
         """Draw the next step now. An error waits for its turn."""
+        self._clock.enter("loader")
         try:
             self._ahead = self.draw()
         except Exception as error:
             self._ahead = error
+        self._clock.enter("computing")
 
     def draw(self) -> list[_Batch]:
         """Return the batches of the next step; none after the last."""
@@ -151,7 +156,10 @@ class _Supply:
         weight = 1.0 if self._weight is None else as_real(f"weight of batch {number}", self._weight(batch))
         if not 0 <= weight < math.inf:
             raise InvalidArgumentError(f"weight of batch {number}: expected a finite number of 0 or more, got {weight}")
-        return _Batch(number, self._work.pack(batch, f"batch {number}"), weight)
+        self._clock.enter("moving")
+        content = self._work.pack(batch, f"batch {number}")
+        self._clock.enter("loader")
+        return _Batch(number, content, weight)
 
 
 def _find_stateful(batches: object, depth: int = 4) -> object | None:
@@ -176,6 +184,7 @@ class Chief:
 
     Attributes:
         step: the number of the next step.
+        clock: times the steps.
         is_inline: whether there are no workers but this process.
     """
 
@@ -194,6 +203,7 @@ class Chief:
         self.step, self.is_inline = 0, not self._num_workers
         self._process, self._is_closed = os.getpid(), False
         self._has_warned_of_prefetch = False
+        self.clock = StepClock(self._num_workers)
         self._steps: Callable[[], Steps[Any] | None] = lambda: None
 
     def start(self, modules: Sequence[str], is_on_ray: bool, worker_options: Any) -> None:
@@ -269,7 +279,8 @@ class Chief:
         prefetch: bool,
         timeout: float | None,
     ) -> Generator[S, None, None]:
-        supply = _Supply(work, batches, self.batches_per_step, weight)
+        self.clock.begin()
+        supply = _Supply(work, batches, self.batches_per_step, weight, self.clock)
         count = 0
         while drawn := supply.draw():
             count += 1
@@ -279,17 +290,20 @@ class Chief:
             record = self._step(work, drawn, timeout, supply.prefetch if prefetch else None)
             self.step += 1
             if record is not None:
+                self.clock.enter("body")
                 try:
                     yield record
                 except GeneratorExit:
                     break
                 work.after_body()
+            self.clock.end(len(drawn))
         if not self._is_closed and not sys.is_finalizing():
             work.after_loop()
 
     def _step(
         self, work: AbstractWork[S], drawn: list[_Batch], timeout: float | None, meanwhile: Callable[[], None] | None
     ) -> S | None:
+        self.clock.enter("moving")
         local_step, weights = work.begin(), work.weigh([batch.weight for batch in drawn])
         number = self.step  # `begin` may have set it
 
@@ -302,7 +316,9 @@ class Chief:
             for slot, batch in enumerate(drawn)
         ]
         try:
+            self.clock.enter("computing")
             results = self.dispatcher.run(Plan(work.job, work.parcels, tasks, describe), timeout, meanwhile)
+            self.clock.enter("moving")
             return work.finish(number, results, weights)
         except BaseException:
             work.abort()
@@ -338,9 +354,9 @@ class AbstractPool(StaysInChief, ABC):
     def step(self, step: int) -> None:
         self._chief.step = check_count("step", step, 0)
 
-    def stats(self) -> dict[int, PoolWorkerStats]:
-        """Return by worker its batches, their median time, and its repeats and restarts. It works after `close`."""
-        return self._chief.dispatcher.stats()
+    def stats(self) -> PoolStats:
+        """Return where a step's time goes, and each worker's record. It prints as a table, also after `close`."""
+        return self._chief.clock.stats(self._chief.dispatcher.stats())
 
     @abstractmethod
     def close(self) -> None:
