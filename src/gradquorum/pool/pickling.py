@@ -213,6 +213,13 @@ def encode(message: Any) -> bytes:
     return pickle.dumps(message, protocol=5)
 
 
+def encode_in_pieces(message: Any) -> list[bytes]:
+    """Return the bytes of `encode` in pieces. Large bytes in the message, such as a batch, are not copied."""
+    pieces: list[bytes] = []
+    pickle.dump(message, types.SimpleNamespace(write=lambda piece: pieces.append(bytes(piece))), protocol=5)
+    return pieces
+
+
 def decode(content: Any) -> Any:
     """Return what `encode` was given."""
     return pickle.loads(content)

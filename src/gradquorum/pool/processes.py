@@ -11,17 +11,20 @@ import socket
 import subprocess
 import sys
 import weakref
+from collections import deque
 from collections.abc import Mapping, Sequence
 
 from gradquorum.core.errors import GradQuorumError
 from gradquorum.core.system.cores import BINDING_VARIABLES, unbound
 from gradquorum.pool.crew import AbstractCrew, Events
-from gradquorum.pool.pickling import decode, encode
+from gradquorum.pool.pickling import decode, encode_in_pieces
 from gradquorum.pool.template import LENGTH, ORDER
 from gradquorum.pool.worker import Request
 from gradquorum.targets.process.protocol.address import own_routes
 
 _BUFFER_BYTES = 1 << 22
+_MAX_PIECES = 1024
+"""The most that Linux sends in one call."""
 _TEMPLATE_SECONDS = 120.0
 """After so long without an answer the template is replaced. It may be importing a framework from a slow disk."""
 
@@ -104,7 +107,8 @@ class _Connection:
 
     def __init__(self, worker: int, serial: int, end: socket.socket) -> None:
         self.worker, self.serial, self.socket = worker, serial, end
-        self.outgoing, self.incoming = memoryview(b""), bytearray()
+        self.outgoing = deque[memoryview]()
+        self.incoming = bytearray()
 
 
 class ProcessCrew(AbstractCrew):
@@ -151,8 +155,9 @@ class ProcessCrew(AbstractCrew):
         place = None
         if request.job is not None:
             place = _path(), _folder(), dict(own_routes)
-        message, connection = encode((place, request)), self._connections[worker]
-        connection.outgoing = memoryview(LENGTH.pack(len(message)) + message)
+        pieces = encode_in_pieces((place, request))
+        connection = self._connections[worker]
+        connection.outgoing = deque(memoryview(one) for one in (LENGTH.pack(sum(map(len, pieces))), *pieces))
         self._write(connection)
 
     @property
@@ -160,13 +165,17 @@ class ProcessCrew(AbstractCrew):
         return bool(self._sending)
 
     def _write(self, connection: _Connection) -> None:
+        pieces = connection.outgoing
         try:
-            num_sent = connection.socket.send(connection.outgoing, socket.MSG_NOSIGNAL)
+            num_sent = connection.socket.sendmsg(itertools.islice(pieces, _MAX_PIECES), (), socket.MSG_NOSIGNAL)
         except BlockingIOError:
             num_sent = 0
         except ConnectionError:  # reading will tell
-            num_sent = len(connection.outgoing)
-        connection.outgoing = connection.outgoing[num_sent:] or memoryview(b"")
+            num_sent = sum(map(len, pieces))
+        while pieces and num_sent >= len(pieces[0]):
+            num_sent -= len(pieces.popleft())
+        if num_sent:
+            pieces[0] = pieces[0][num_sent:]
         if bool(connection.outgoing) != (connection.worker in self._sending):
             self._sending ^= {connection.worker}
             events = selectors.EVENT_READ | (selectors.EVENT_WRITE if connection.outgoing else 0)

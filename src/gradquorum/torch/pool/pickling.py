@@ -15,6 +15,9 @@ from gradquorum.torch.pool.captures import ForeignTensorError
 from gradquorum.torch.pool.compiled import load_script, reduce_compiled
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
+_NUMPY_DTYPES = frozenset({torch.float32, torch.float64, torch.int64, torch.int32, torch.uint8, torch.bool})
+"""The usual dtypes of a batch, for which one call gives an array."""
+
 
 def by_value(thing: Any) -> Any:
     """Send only a tensor's own elements, and neither its graph nor its `.grad`."""
@@ -34,6 +37,8 @@ def by_value(thing: Any) -> Any:
 
 def bytes_of(tensor: Any) -> Any:
     """Return a dense tensor's elements as a NumPy vector of bytes, without a copy if it is contiguous."""
+    if type(tensor) is torch.Tensor and tensor.dtype in _NUMPY_DTYPES and tensor.is_contiguous():
+        return tensor.numpy(force=True).ravel().view("B")
     flat = tensor.detach().resolve_conj().resolve_neg().contiguous()
     return flat.as_strided((flat.numel(),), (1,)).view(torch.uint8).numpy()
 
@@ -81,6 +86,8 @@ def as_input(thing: Any) -> Any:
     """Send a batch, or what `loss_of` captures. The model's own parameters have been dealt with before."""
     if isinstance(thing, torch.Tensor) and thing.requires_grad:
         raise ForeignTensorError(thing)
+    if type(thing) is torch.Tensor:
+        return by_value(thing)
     if isinstance(thing, torch.nn.Module) and is_parametrized(thing):  # it refuses pickle, which cannot name its class
         return copyreg.__newobj__, (type(thing),), vars(thing), None, None, set_attributes  # type: ignore[attr-defined]
     if type(thing).__base__ is torch.fx.GraphModule:  # pickle would trace its code again, which may change it
