@@ -235,10 +235,3 @@ class Server(AbstractServer):
             return f"<Server at {self.address}: of the parent process>"
         state = "closed" if self._service.closing else f"{len(self._service.rounds.all())} rounds"
         return f"<Server at {self.address}: {state}>"
-
-
-def private_server() -> Server:
-    """Return a server without files, which only this process and the workers of its pools can reach."""
-    server = Server()
-    server._service.hide()
-    return server

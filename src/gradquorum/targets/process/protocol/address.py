@@ -275,19 +275,12 @@ class Address:
             if os.path.samefile(self._route.path, self.path):
                 own_routes[self.path] = self._route
 
-    def hide(self) -> None:
-        """Remove the files now, so that not even ``kill -9`` leaves them. Only the route leads here afterwards."""
-        if route := own_routes.get(self.path):
-            _followed_routes[self.path] = route
-            self._remove_directory()
-
     def _close_route(self) -> None:
         descriptor = self._route_descriptor
         self._route_descriptor = -1
         if descriptor >= 0:
-            for routes in own_routes, _followed_routes:
-                if routes.get(self.path) is self._route:
-                    routes.pop(self.path, None)
+            if own_routes.get(self.path) is self._route:
+                own_routes.pop(self.path, None)
             os.close(descriptor)
 
     def _lock_key_file(self) -> int:

@@ -117,10 +117,6 @@ class Service:
         """Whether this is a forked child of the server's process."""
         return self._address.is_foreign
 
-    def hide(self) -> None:
-        """Remove the files of the address. Only this process and the workers of its pools can connect afterwards."""
-        self._address.hide()
-
     def close(self) -> int:
         """Implement `gradquorum.Server.close`. If Ctrl-C interrupts it, the next call or the exit finishes it."""
         if self.is_foreign:

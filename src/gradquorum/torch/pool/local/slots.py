@@ -1,0 +1,113 @@
+"""Shared memory with a place for each batch of a step, which workers fill without a word to the chief.
+
+The first worker that finishes a batch locks its slot, writes, and then stamps the slot with the step. A stamped slot is
+not written again before a later step, so the chief reads without a lock. Nobody ever waits: the lock of a worker that
+dies ends with it, and if a worker hangs with the lock, the others put their bytes into their answers.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import functools
+import mmap
+import os
+import resource
+import struct
+import weakref
+from collections.abc import Callable
+
+import numpy as np
+
+from gradquorum.core.system import pages
+from gradquorum.core.system.memfd import MemoryFile, MemoryHandle, make_sealed
+from gradquorum.core.system.pages import Bytes
+
+_FILE_BYTES = 1 << 56
+"""The file is sparse: only what is written takes memory."""
+_STAMP = struct.Struct("qq48x")
+"""Begins a slot: the size of its content, and the step. The padding aligns the content."""
+
+
+class Slots:
+    """One process's view of the slots. A pickled one refers to the same memory."""
+
+    def __init__(self, file: MemoryFile, slot_bytes: int) -> None:
+        self._file = file
+        self._descriptor = file.handle().descriptor
+        self._slot_bytes = slot_bytes
+        self._mappings: dict[int, Bytes] = {}
+
+    @classmethod
+    def create(cls, num_slots: int) -> Slots:
+        """Make empty slots."""
+        file_bytes = resource.getrlimit(resource.RLIMIT_FSIZE)[0]
+        if not 0 <= file_bytes < _FILE_BYTES:
+            file_bytes = _FILE_BYTES
+        name = f"gradquorum-{os.urandom(16).hex()}"
+        file = MemoryFile(make_sealed(name, file_bytes, reserve=False), name, mmap.PAGESIZE)
+        slots = cls(file, file_bytes // num_slots // mmap.PAGESIZE * mmap.PAGESIZE)
+        _created[name] = slots
+        return slots
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return _find, (self._file.handle(), self._slot_bytes)
+
+    def put(self, slot: int, step: int, num_bytes: int, write: Callable[[Bytes], None]) -> Bytes | None:
+        """Have `write` fill a slot, unless that has been done for this step or a later one. Steps count from 1.
+
+        Returns:
+            None, or the content if the slot cannot take it. The caller must then bring it to the chief.
+        """
+        if _STAMP.size + num_bytes > self._slot_bytes or not self._try_lock(slot):
+            content = np.zeros(num_bytes, np.uint8)
+            write(content)
+            return content
+        try:
+            memory = self._map(slot, num_bytes)
+            stamp = memory[: _STAMP.size].view(np.int64)
+            if stamp[1] < step:
+                write(memory[_STAMP.size :])
+                stamp[0] = num_bytes
+                stamp[1] = step
+        finally:
+            fcntl.lockf(self._descriptor, fcntl.LOCK_UN, 1, slot)
+        return None
+
+    def get(self, slot: int, step: int) -> Bytes:
+        """Return what has been put into a slot. It stays valid until a worker hears of a later step."""
+        num_bytes, stamped = _STAMP.unpack_from(self._map(slot, 0).data)
+        assert stamped == step
+        return self._map(slot, num_bytes)[_STAMP.size :]
+
+    def clear(self) -> None:
+        """Give the memory back, even if a forked child still has the file."""
+        self._mappings.clear()
+        pages.punch_hole(self._descriptor, 0, _FILE_BYTES)
+
+    def _try_lock(self, slot: int) -> bool:
+        try:
+            fcntl.lockf(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, slot)
+        except OSError:
+            return False
+        return True
+
+    def _map(self, slot: int, num_bytes: int) -> Bytes:
+        end = _STAMP.size + num_bytes
+        if len(self._mappings.get(slot, ())) < end:
+            # A new mapping must fault all its pages in again, so leave room for a larger gradient.
+            length = min(end + end // 4, self._slot_bytes)
+            self._mappings[slot] = pages.map_file(self._descriptor, slot * self._slot_bytes, length)
+        return self._mappings[slot][:end]
+
+
+_created = weakref.WeakValueDictionary[str, Slots]()
+
+
+def _find(handle: MemoryHandle, slot_bytes: int) -> Slots:
+    return _created.get(handle.name) or _attach(handle, slot_bytes)
+
+
+@functools.cache
+def _attach(handle: MemoryHandle, slot_bytes: int) -> Slots:
+    """A worker opens the file once for all its jobs, because closing any descriptor of it would end its lock."""
+    return Slots(MemoryFile.attach(handle, mmap.PAGESIZE), slot_bytes)
