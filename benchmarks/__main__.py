@@ -19,21 +19,12 @@ QUESTIONS = (
     "dense_adam",
     "step",
     "pool_cost",
-    "handing_out",
     "keyed",
-    "table_size",
     "ray_step",
-    "imports",
-    "round",
-    "flat",
-    "memory",
-    "parallel",
     "process",
     "ray",
-    "density",
-    "kept_memory",
     "shapes",
-    "adapters",
+    "micro_batches",
 )
 """In this order: frameworks are loaded by the last two only, and by the processes that others start."""
 
@@ -47,9 +38,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--quick", action="store_true", help="fewer repetitions")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write all figures")
     parser.add_argument("--plot", metavar="FILE", help="draw the shapes as .svg or .png (needs matplotlib)")
-    parser.add_argument(
-        "--profile", action="store_true", help="show where the time of one-row calls and of the shapes goes"
-    )
+    parser.add_argument("--profile", action="store_true", help="show where the time of the shapes goes")
     parser.add_argument(
         "--engines", nargs="+", choices=available_engines(), help="ratios are to the first (default: the best one)"
     )

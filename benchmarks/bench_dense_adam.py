@@ -13,7 +13,6 @@ import numpy as np
 from benchmarks.report import Figure, Options, Report, figures_tables
 
 PLAIN, FUSED, IMPORT, SPARSIFY = "`Adam`", "`Adam(fused=True)`", "the import alone", "`sparsify`"
-HEADLINES = f"{SPARSIFY} against {PLAIN}", f"{SPARSIFY} against {FUSED}"
 
 
 def missing() -> list[str]:

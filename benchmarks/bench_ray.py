@@ -26,7 +26,7 @@ COMPARED = {
     "two shards / one": ("gradquorum, two shards", "gradquorum, pipelined"),
     "pipelined / TF, gRPC": ("gradquorum, pipelined", "TF, gRPC"),
 }
-PER_TURN = {"32 kB": 120, "1 MB": 48, "nothing": 600}
+PER_TURN = {"32 kB": 120, "1 MB": 48}
 LONGER = 3
 """So many times as many gradients go through a pipeline: what it holds at its start and end must not count for much."""
 IN_FLIGHT = 64
@@ -92,7 +92,6 @@ def _measure(ray: Any, options: Options, report: Report) -> None:
         report.figures += figures_of(case.name, rates)
     report.text.append("Two workers at once, each an actor; those of TensorFlow are processes:\n")
     report.text.append(table(["gradient", "system", "gradients/s (quartiles)", "x plain"], rows))
-    _commits(ray, workers, report)
 
 
 def figures_of(case: str, rates: dict[str, list[float]]) -> list[Figure]:
@@ -143,7 +142,7 @@ def _rates(
         systems["TF, gRPC"] = lambda count: max(sum(seconds) for seconds in crew.turn(count))
     count = PER_TURN[case.name]
     rates: dict[str, list[float]] = {name: [] for name in systems}
-    for turn in range(1 + (3 if options.quick else 7)):
+    for turn in range(1 + (3 if options.quick else 5)):
         for name, run in systems.items():
             number = count * LONGER if name in PIPELINED else count
             seconds = run(number)
@@ -152,20 +151,3 @@ def _rates(
             for acc in ours:
                 acc.discard()
     return rates
-
-
-def _commits(ray: Any, workers: list[Any], report: Report) -> None:
-    """Measure what the coordinator takes in when gradients are empty."""
-    from gradquorum.ray import Target
-
-    with gq.SparseConditionalAccumulator("float32", (None, 1), "bench commits", target=Target(1)) as acc:
-        nothing = np.empty(0, np.int64), np.empty((0, 1), np.float32)
-        found = []
-        for _ in range(4):
-            since = time.perf_counter()
-            ray.get([worker.pipelined.remote(acc, *nothing, PER_TURN["nothing"]) for worker in workers])
-            found.append(NUM_WORKERS * PER_TURN["nothing"] / (time.perf_counter() - since))
-            acc.discard()
-    report.data["nothing"] = {"commits_per_s": found[1:]}
-    report.figures.append(Figure.of("gradients without rows, pipelined: gradients/s", found[1:]))
-    report.text.append(f"Commits at the coordinator, of gradients without rows, pipelined: {cell(found[1:])} /s\n")

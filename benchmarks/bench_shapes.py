@@ -12,12 +12,11 @@ import numpy as np
 
 import gradquorum as gq
 from benchmarks import phases, rivals
-from benchmarks.cases import CASES, Case, Gradient, row_counts
+from benchmarks.cases import CASES, Case, Gradient
 from benchmarks.measure import Timing, interleave, ratios
 from benchmarks.report import Figure, Options, Report, table
 
-COPYTO = "np.copyto"
-BUDGET_SECONDS = 12.0
+BUDGET_SECONDS = 6.0
 QUICK_BUDGET_SECONDS = 1.5
 
 
@@ -33,27 +32,6 @@ def prepare_ours(gradients: list[Gradient], engine: str, copy: bool) -> rivals.J
     return job
 
 
-def prepare_copyto(gradients: list[Gradient]) -> rivals.Job:
-    """Copy the values of all gradients into memory that has been touched before."""
-    copies = [np.full_like(values, 1) for _, values in gradients]
-
-    def job() -> tuple[Any, Any]:
-        for copy, (_, values) in zip(copies, gradients, strict=True):
-            np.copyto(copy, values)
-        return None, None
-
-    return job
-
-
-def moves_of_copyto(case: Case, gradients: list[Gradient]) -> float:
-    """Return the bytes of all gradients, read once, and of the result, written once, per byte `np.copyto` moves."""
-    value_bytes = sum(values.nbytes for _, values in gradients)
-    read = value_bytes + sum(ids.nbytes for ids, _ in gradients)
-    num_distinct = len(row_counts(gradients))
-    written = num_distinct * (8 + 8 + case.dim * np.dtype(case.dtype).itemsize)  # ids, counts, rows
-    return (read + written) / (2 * value_bytes)
-
-
 def run_once(case: Case, jobs: Mapping[str, rivals.Job]) -> dict[str, float]:
     """Run each job once, compare its result with the first one's, which is ours, and return the seconds of each."""
     tolerance = 1e-2 if case.dtype == "float16" else 1e-4
@@ -63,7 +41,7 @@ def run_once(case: Case, jobs: Mapping[str, rivals.Job]) -> dict[str, float]:
         start = time.perf_counter()
         ids, values = job()
         seconds[name] = time.perf_counter() - start
-        if name == COPYTO or (name == rivals.TENSORFLOW and not case.unique):
+        if name == rivals.TENSORFLOW and not case.unique:
             continue  # TensorFlow returns repeated ids several times, with partial means
         expected = expected or (ids, values)
         np.testing.assert_array_equal(ids, expected[0], err_msg=f"{case.name}: {name}")
@@ -83,14 +61,12 @@ class Measured:
     Attributes:
         copy: for each rival how many times longer it takes than ours, copying.
         lend: the same, lending.
-        moving: how many times longer ours takes than moving the bytes: copying, lending.
     """
 
     name: str
     timings: Mapping[str, Timing]
     copy: dict[str, list[float]]
     lend: dict[str, list[float]]
-    moving: list[list[float]]
 
     @property
     def best_other(self) -> str:
@@ -105,7 +81,6 @@ class Measured:
             if rivals.TENSORFLOW in times:
                 columns[f"TF op / {how}"] = times[rivals.TENSORFLOW]
             columns[f"best other / {how}"] = times[self.best_other]
-        columns["ours / moving"], columns["lending / moving"] = self.moving
         return [Figure.of(what, samples, self.name) for what, samples in columns.items()]
 
     def to_json(self) -> dict[str, Any]:
@@ -114,25 +89,21 @@ class Measured:
             "best_other": self.best_other,
             "times_ours_copying": {name: statistics.median(each) for name, each in self.copy.items()},
             "times_ours_lending": {name: statistics.median(each) for name, each in self.lend.items()},
-            "ours_times_moving": [statistics.median(each) for each in self.moving],
         }
 
 
-def measure(case: Case, gradients: list[Gradient], jobs: Mapping[str, rivals.Job], options: Options) -> Measured:
+def measure(case: Case, jobs: Mapping[str, rivals.Job], options: Options) -> Measured:
     first = run_once(case, jobs)
     budget = QUICK_BUDGET_SECONDS if options.quick else BUDGET_SECONDS
     ours = [f"{options.engines[0]} {how}" for how in ("copy", "lend")]
-    timings = interleave(jobs, budget=budget, quick=options.quick, first=first, anchors=[*ours, COPYTO])
+    timings = interleave(jobs, budget=budget, quick=options.quick, first=first, anchors=ours)
     copy, lend = (timings[name] for name in ours)
     others = [name for name in timings if name in rivals.names()]
-    moves = moves_of_copyto(case, gradients)
-    moving = [[ratio / moves for ratio in ratios(mine, timings[COPYTO])] for mine in (copy, lend)]
     return Measured(
         case.name,
         timings,
         {name: ratios(timings[name], copy) for name in others},
         {name: ratios(timings[name], lend) for name in others},
-        moving,
     )
 
 
@@ -147,9 +118,8 @@ def run(options: Options) -> Report:
         gradients = case.gradients()
         jobs = {name: prepare_ours(gradients, *how) for name, how in ours.items()}
         jobs |= {name: prepare(gradients) for name, prepare in prepare_rival.items()}
-        jobs[COPYTO] = prepare_copyto(gradients)
         print(f"{case.name}: {case.describe()}", flush=True)
-        measured = measure(case, gradients, jobs, options)
+        measured = measure(case, jobs, options)
         times.append([case.name, *(measured.timings[name].cell(1e-3) for name in jobs)])
         if options.profile:
             profile += [phases.row(case.name, gradients, engine, copy) for copy in (True, False)]

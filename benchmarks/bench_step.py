@@ -21,39 +21,35 @@ from benchmarks.step.names import (
     DDP,
     FBGEMM,
     FUSED,
-    HEAD,
     HOGWILD,
     OURS,
     OURS_ALONE,
     OURS_DDP,
-    OWN_THREADS,
-    PARAMETERS,
-    REPLICA,
     SYNC,
 )
 
 MODELS, OPTIMIZERS = {"towers": 20, "dlrm": 10}, {"adagrad": "Adagrad", "adam": "Adam"}
 """Each model with the timed steps of a block."""
-HEADLINES = {
-    "one import changed: `torch.optim`": (OURS_ALONE, ALONE),
-    "the import and `fuse`: `torch.optim`": (FUSED, ALONE),
-    "two workers: DistributedDataParallel": (OURS, DDP),
-    "two workers: Hogwild": (OURS, HOGWILD),
-    "two workers: one process with FBGEMM": (OURS, FBGEMM),
-    "two workers: one process with our optimizer and `fuse`": (OURS, FUSED),
+IMPORT = "our optimizer: `torch.optim`"
+IMPORT_AND_FUSE = "our optimizer and `fuse`: `torch.optim`"
+POOL = "two workers: "
+POOL_RIVALS = {
+    POOL + "DistributedDataParallel with `torch.optim`": (OURS, DDP),
+    POOL + "DistributedDataParallel with our optimizer": (OURS, OURS_DDP),
+    POOL + "Hogwild with `torch.optim`": (OURS, HOGWILD),
+    POOL + "one process with FBGEMM": (OURS, FBGEMM),
+    POOL + "one process with our optimizer and `fuse`": (OURS, FUSED),
 }
-RATIOS = HEADLINES | {
-    "two workers: DistributedDataParallel with our optimizer": (OURS, OURS_DDP),
-    "two workers: `SyncReplicas`": (OURS, SYNC),
-    "two workers: `SyncReplicas` with replicas": (OURS, PARAMETERS),
+RATIOS = {
+    IMPORT: (OURS_ALONE, ALONE),
+    IMPORT_AND_FUSE: (FUSED, ALONE),
     "our optimizer and `fuse`: FBGEMM": (FUSED, FBGEMM),
-    "our optimizer and `fuse`: our optimizer on its own threads": (FUSED, OWN_THREADS),
-    "a replica with `fetch`: our optimizer on its own threads": (REPLICA, OWN_THREADS),
-    "the limit, the model's head alone: `torch.optim`": (HEAD, ALONE),
+    **POOL_RIVALS,
+    POOL + "`SyncReplicas`": (OURS, SYNC),
 }
 RATIOS_WITH_STRAGGLERS = {
-    "with stragglers: DistributedDataParallel": (OURS, DDP),
-    "with stragglers: Hogwild": (OURS, HOGWILD),
+    "with stragglers: DistributedDataParallel with `torch.optim`": (OURS, DDP),
+    "with stragglers: Hogwild with `torch.optim`": (OURS, HOGWILD),
     "with stragglers: `SyncReplicas`, waiting for both": (OURS, SYNC),
     "with stragglers: `SyncReplicas`, two of three": (OURS, BACKUP),
 }
@@ -69,7 +65,7 @@ def run(options: Options) -> Report:
     if importlib.util.find_spec("torch") is None:
         report.text.append("left out: the models need PyTorch; make bench RIVALS=1 installs it\n")
     else:
-        cases = [*itertools.product(MODELS, OPTIMIZERS, [False]), *itertools.product(MODELS, ["adagrad"], [True])]
+        cases = [*itertools.product(MODELS, OPTIMIZERS, [False]), ("towers", "adagrad", True)]
         for model, optimizer, stragglers in cases:
             flags = ["--stragglers"] * stragglers + ["--blocks=1"] * options.quick
             blocks = compare(model, optimizer, f"--steps={MODELS[model]}", *flags)
@@ -77,9 +73,20 @@ def run(options: Options) -> Report:
             title = column + ", stragglers" * stragglers
             report.data[title] = {name: _medians(runs) for name, runs in blocks.items()}
             report.text += [f"{title}:\n", phases_table(report.data[title])]
-            report.figures += figures_of(column, blocks, RATIOS_WITH_STRAGGLERS if stragglers else RATIOS)
+            report.figures += figures_of(column, blocks, _rows_of(model, stragglers))
+        order = [*RATIOS, *RATIOS_WITH_STRAGGLERS]
+        report.figures.sort(key=lambda figure: order.index(figure.case))
         report.text.append(figures_table(report.figures, "our speed against"))
     return report
+
+
+def _rows_of(model: str, stragglers: bool) -> dict[str, tuple[str, str]]:
+    if stragglers:
+        return RATIOS_WITH_STRAGGLERS
+    rows = dict(RATIOS)
+    if model == "towers":  # They have no bag, so `fuse` changes nothing.
+        del rows[IMPORT_AND_FUSE]
+    return rows
 
 
 def compare(*arguments: str) -> Blocks:

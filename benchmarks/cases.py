@@ -78,9 +78,3 @@ CASES = {
         Case("half", 4096, 64, 8, 1_000_000, dtype="float16"),
     )
 }
-
-
-def row_counts(gradients: list[Gradient]) -> NDArray[np.int64]:
-    """Return in how many gradients each id of the round occurs, ids ascending."""
-    unique = [np.unique(ids) for ids, _ in gradients]
-    return np.unique(np.concatenate(unique), return_counts=True)[1]

@@ -44,9 +44,9 @@ class Crew:
             self.end()
             raise
 
-    def turn(self, count: int, members: int | None = None) -> list[list[float]]:
-        """Let the first `members` repeat their jobs at the same time; return the seconds of each repetition."""
-        taking_part = [connection for _, connection in self._members[:members]]
+    def turn(self, count: int) -> list[list[float]]:
+        """Let all processes repeat their jobs at the same time; return the seconds of each repetition."""
+        taking_part = [connection for _, connection in self._members]
         for connection in taking_part:
             connection.send(count)
         seconds = [receive(connection) for connection in taking_part]

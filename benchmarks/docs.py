@@ -7,21 +7,18 @@ import json
 from pathlib import Path
 from typing import Any
 
-from benchmarks import bench_dense_adam, plot, rivals, scaling
-from benchmarks.bench_step import HEADLINES
-from benchmarks.report import Figure, environment_line, figures_table, figures_tables
+from benchmarks import bench_dense_adam, plot, readme, rivals, scaling
+from benchmarks.report import Figure, environment_line, figures_tables
 from benchmarks.scaling import POOL_COST, RAY_STEPS
 
 ROOT = Path(__file__).parents[1]
 STEPS, ROUNDS = "benchmarks/results/steps.json", "benchmarks/results/rounds.json"
-HANDING_OUT = "benchmarks/results/handing_out.json"
 KEYED = "benchmarks/results/keyed.json"
 DENSE_ADAM = "benchmarks/results/dense_adam.json"
 RENEWED_ALONE = {
     "dense_adam": DENSE_ADAM,
     "step": STEPS,
     "pool_cost": POOL_COST,
-    "handing_out": HANDING_OUT,
     "keyed": KEYED,
     "ray_step": RAY_STEPS,
 }
@@ -29,21 +26,21 @@ RENEWED_ALONE = {
 _RESULTS = (*RENEWED_ALONE.values(), ROUNDS)
 BEGIN, END = "<!-- figures of make bench: begin -->", "<!-- figures of make bench: end -->"
 SECTIONS = {
-    "Dense tables with Adam": ("dense_adam",),
-    "Whole steps": ("step",),
-    "What a pool costs": ("pool_cost",),
-    "Handing batches out": ("handing_out",),
-    "Keyed tables": ("keyed",),
-    "Whole steps on Ray": ("ray_step",),
-    "Whole rounds": ("shapes",),
-    "Whole rounds, if the rivals keep their freed memory": ("kept_memory",),
-    "The size of the table": ("table_size",),
-    "One process": ("imports", "round", "flat", "memory", "parallel", "density"),
-    "Worker processes": ("process",),
-    "Ray": ("ray",),
-    "PyTorch": ("adapters",),
+    "Dense tables with Adam": "dense_adam",
+    "Whole steps": "step",
+    "What a pool costs": "pool_cost",
+    "Keyed tables": "keyed",
+    "Whole steps on Ray": "ray_step",
+    "Whole rounds": "shapes",
+    "Worker processes": "process",
+    "Ray": "ray",
+    "Micro-batches": "micro_batches",
 }
-"""The headings of the summary, to which other pages link, and the questions under each."""
+"""The headings of the summary, to which other pages link, and the question under each."""
+_PICTURES = {
+    "step": ["![A step by phase](steps.svg)\n", "![Loss against time](losses.svg)\n"],
+    "shapes": ["![How many times longer others take](shapes.svg)\n"],
+}
 COMMAND = "make bench RIVALS=1 BENCH_ARGS=--write-docs"
 
 
@@ -73,15 +70,15 @@ def replace_between_marks(text: str, figures: str, where: str) -> str:
 
 def summary(result: dict[str, Any]) -> str:
     """Return all figures of a run, given as it is written to JSON."""
-    parts = []
-    for heading, questions in SECTIONS.items():
-        if figures := _figures(result, *questions):
-            parts.append(
-                f"### {heading}\n\n{figures_tables(figures, 'our speed against' if 'step' in questions else 'shape')}"
-            )
-            if "shapes" in questions:
-                parts.append(_best_others(result))
-    return "\n".join(parts)
+    return "\n".join(_section(result, heading) for heading, question in SECTIONS.items() if _figures(result, question))
+
+
+def _section(result: dict[str, Any], heading: str) -> str:
+    question = SECTIONS[heading]
+    figures = _figures(result, question)
+    if question == "shapes":
+        return f"### {heading}\n\n{figures_tables(figures, 'shape')}\n{_best_others(result)}"
+    return f"### {heading}\n\n{figures_tables(figures, 'our speed against')}"
 
 
 def stored() -> dict[str, Any]:
@@ -91,28 +88,21 @@ def stored() -> dict[str, Any]:
 
 def pages(runs: dict[str, Any]) -> dict[str, str]:
     """Return, by path, the text of each page with the figures of the runs in it."""
-    steps, on_ray, rounds = runs[STEPS], runs[RAY_STEPS], runs[ROUNDS]
-    env, headlines = steps["environment"], [f for f in _figures(steps, "step") if f.case in HEADLINES]
-    medians = [Figure(figure.what, figure.median, None, figure.case) for figure in headlines]
-    machine = f"{env['cpu']}, {env['num_cpus']} cores; [versions, method and all figures](docs/benchmarks.md)."
-    dense = [
-        Figure(figure.what, figure.median, None, figure.case)
-        for figure in _figures(runs[DENSE_ADAM], "dense_adam")
-        if figure.what in bench_dense_adam.HEADLINES
-    ]
-    tables = figures_table(dense, "dense tables"), figures_table(medians, "`sparse=True`: our speed against")
-    parts = [
-        f"{_source(runs[DENSE_ADAM])}\n\n{summary(runs[DENSE_ADAM])}",
-        f"{_source(steps)}\n\n![A step by phase](steps.svg)\n\n{summary(steps)}",
-        "![Loss against time](losses.svg)\n",
-        f"{_source(runs[POOL_COST], env)}\n\n{summary(runs[POOL_COST])}",
-        f"{_source(runs[HANDING_OUT], env)}\n\n{summary(runs[HANDING_OUT])}",
-        f"{_source(runs[KEYED], env)}\n\n{summary(runs[KEYED])}",
-        f"{_source(on_ray, env)}\n\n{summary(on_ray)}",
-        f"{_source(rounds, env)}\n\n![How many times longer others take](shapes.svg)\n\n{summary(rounds)}",
-    ]
+    parts = []
+    headings_by_source: dict[str, list[str]] = {}
+    for heading, question in SECTIONS.items():
+        run = runs[RENEWED_ALONE.get(question, ROUNDS)]
+        parts += [_section(run, heading), *_PICTURES.get(question, [])]
+        headings_by_source.setdefault(_source(run), []).append(heading)
+    parts.append("### Machine and versions\n")
+    for source, headings in headings_by_source.items():
+        if len(headings_by_source) == 1:
+            parts.append(source)
+        else:
+            parts.append(f"* **{'; '.join(headings)}.** {source}")
+    dense = _figures(runs[DENSE_ADAM], "dense_adam")
     figures = {
-        "README.md": "\n".join([*tables, machine]),
+        "README.md": readme.describe(dense, _figures(runs[STEPS], "step"), runs[STEPS]["environment"]),
         "docs/benchmarks.md": "\n".join(parts),
         "docs/ray.md": scaling.describe(runs, scaling.Node()),
     }
@@ -139,18 +129,14 @@ def write(result: dict[str, Any]) -> list[str]:
     return [*files, *pictures]
 
 
-def _source(result: dict[str, Any], first: dict[str, Any] | None = None) -> str:
-    """Return when and where a run was made, without repeating the environment of the page's `first` run."""
+def _source(result: dict[str, Any]) -> str:
+    """Return when and where a run was made."""
     env = result["environment"]
-    where = environment_line(env)
-    is_same_machine = first and all(env[key] == first[key] for key in ("cpu", "num_cpus", "engines"))
-    if is_same_machine and env["versions"].items() <= first["versions"].items():
-        where = f"as above, load {env['load']:.1f}; commit {env['commit']}"
-    return f"{'Quick run' if result['quick'] else 'Run'} of {env['date'][:10]}: {where}."
+    return f"{'Quick run' if result['quick'] else 'Run'} of {env['date'][:10]}: {environment_line(env)}."
 
 
-def _figures(result: dict[str, Any], *questions: str) -> list[Figure]:
-    return [Figure(**figure) for question in questions for figure in result["figures"].get(question, [])]
+def _figures(result: dict[str, Any], question: str) -> list[Figure]:
+    return [Figure(**figure) for figure in result["figures"].get(question, [])]
 
 
 def _data(result: dict[str, Any], question: str) -> dict[str, Any]:

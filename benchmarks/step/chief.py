@@ -10,7 +10,6 @@ import os
 import tempfile
 from collections.abc import Callable, Iterator
 from time import perf_counter
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -19,10 +18,9 @@ import torch.multiprocessing
 
 import gradquorum as gq
 from benchmarks.step import names, pool
-from benchmarks.step.models import MODELS, Batch
+from benchmarks.step.models import MODELS
 from benchmarks.step.setup import BATCHES_PER_STEP, WARM_UP, Comparison, Start, states_of, step_all
 from benchmarks.step.worker import Step, serve, train_alone
-from gradquorum import _native
 
 Block = dict[str, Any]
 """The means of a block: `step` and its `phases` in seconds, and `gradients` in a step; the `losses` of all steps."""
@@ -57,16 +55,11 @@ class Chief:
             systems[names.BACKUP] = self._with_torch_optim(names.BACKUP, self._comparison.num_workers)
         else:
             systems[names.OURS_DDP] = lambda block: _block_of(self._ask("all_reduce", block, True))
-            systems[names.PARAMETERS] = self._with_parameters()
             systems[names.ALONE] = functools.partial(self._alone, self._theirs)
             systems[names.OURS_ALONE] = functools.partial(self._alone, self._ours)
             systems[names.FUSED] = functools.partial(self._alone, self._ours, model=self._model.fused())
-            systems[names.OWN_THREADS] = self._on_own_threads
-            systems[names.HEAD] = self._with_head()
-            if self._comparison.optimizer == "adagrad":  # with Adam's state, their tables would not fit
-                systems[names.REPLICA] = self._with_replica()
-                if importlib.util.find_spec("fbgemm_gpu"):
-                    systems[names.FBGEMM] = self._with_fbgemm()
+            if self._comparison.optimizer == "adagrad" and importlib.util.find_spec("fbgemm_gpu"):
+                systems[names.FBGEMM] = self._with_fbgemm()
         return systems
 
     @contextlib.contextmanager
@@ -129,44 +122,6 @@ class Chief:
         self._restore()
         return self._train_alone(model or self._model, optimizers)
 
-    def _on_own_threads(self, block: int) -> Block:
-        _native._allow_openmp(False)
-        try:
-            return self._alone(self._ours, block)
-        finally:
-            _native._allow_openmp(True)
-
-    def _with_head(self) -> Callable[[int], Block]:
-        """The limit of any library for tables: their outputs are there, and nobody uses the gradient of those."""
-        vectors = [one.detach() for one in self._model.embed(self._batches[0])]
-
-        def head(batch: Batch) -> Any:
-            return self._model.head(batch, [one.detach().requires_grad_() for one in vectors])
-
-        return functools.partial(self._alone, self._ours, model=head)
-
-    def _with_replica(self) -> Callable[[int], Block]:
-        group, params = gq.torch.make_parameters(self._model, gq.optim.Adagrad(self._comparison.lr))
-        replica = gq.torch.make_replica(self._model, params)
-
-        def step() -> None:
-            gq.torch.apply_grad(group, replica, local_step=params.step)
-            params.update(1)
-
-        def run(block: int) -> Block:
-            self._restore_parameters(params)
-            return self._train_alone(replica.with_fetch, [SimpleNamespace(step=step, zero_grad=replica.zero_grad)])
-
-        return run
-
-    def _restore_parameters(self, params: gq.Parameters) -> None:
-        for name, table in params._store._tables.items():
-            for part in table.parts(len(table)):
-                shape = table.layout.spec.shape
-                values, *state = (torch.from_numpy(part[one]).view(shape) for one in table.layout.widths)
-                self._start.restore(name, values, state)
-            table.num_updates = 0
-
     def _with_fbgemm(self) -> Callable[[int], Block]:
         from benchmarks.step.fbgemm import FbgemmModel
 
@@ -196,35 +151,11 @@ class Chief:
             self._updated.append(perf_counter())
 
         sync = gq.SyncReplicas(self._group(num_workers), BATCHES_PER_STEP, num_workers=num_workers, update=update)
-        self._ask("join", name, sync, None, num_workers=num_workers)
-        return functools.partial(self._quorum, name, sync, num_workers, self._restore)
+        self._ask("join", name, sync, num_workers=num_workers)
+        return functools.partial(self._quorum, name, sync, num_workers)
 
-    def _with_parameters(self) -> Callable[[int], Block]:
-        def learning_rate(step: int) -> float:
-            self._merged.setdefault(step, perf_counter())
-            return self._comparison.lr
-
-        group, kind = (
-            self._group(BATCHES_PER_STEP),
-            gq.optim.Adagrad if self._comparison.optimizer == "adagrad" else gq.optim.SparseAdam,
-        )
-        params = gq.Parameters(group, kind(learning_rate), init=dict(self._model.named_parameters()))
-        last = list(params._store._tables.values())[-1]
-
-        def update_and_note(*arguments: Any, update: Any = last.update) -> None:
-            update(*arguments)
-            self._updated.append(perf_counter())
-
-        last.update = update_and_note
-        sync = gq.SyncReplicas(group, BATCHES_PER_STEP, num_workers=BATCHES_PER_STEP, update=params)
-        self._ask("join", names.PARAMETERS, sync, params)
-        restore = functools.partial(self._restore_parameters, params)
-        return functools.partial(self._quorum, names.PARAMETERS, sync, BATCHES_PER_STEP, restore)
-
-    def _quorum(
-        self, name: str, sync: gq.SyncReplicas, num_workers: int, restore: Callable[[], None], block: int
-    ) -> Block:
-        restore()
+    def _quorum(self, name: str, sync: gq.SyncReplicas, num_workers: int, block: int) -> Block:
+        self._restore()
         self._merged, self._updated, first = {}, [], sync.group.global_step
         run = functools.partial(sync.run, self._comparison.num_steps, timeout=120)
         workers = self._ask("quorum", name, block, first, num_workers=num_workers, meanwhile=run)

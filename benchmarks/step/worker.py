@@ -72,9 +72,8 @@ class Worker:
         self._ours = [comparison.our_optimizer(self._own, map(states_of(self._theirs).get, self._own.parameters()))]
         self._replica = torch.nn.parallel.DistributedDataParallel(self._own, init_sync=False)
 
-    def join(self, name: str, sync: gq.SyncReplicas, params: gq.Parameters | None) -> None:
-        model = self._model.fused() if params is None else gq.torch.make_replica(self._model, params)
-        self._handles[name] = sync.worker(self._index), model, model if params is None else model.with_fetch
+    def join(self, name: str, sync: gq.SyncReplicas) -> None:
+        self._handles[name] = sync.worker(self._index), self._model.fused()
 
     def all_reduce(self, block: int, with_ours: bool) -> list[Step]:
         optimizers = self._ours if with_ours else self._theirs
@@ -90,13 +89,14 @@ class Worker:
 
     def quorum(self, name: str, block: int, first_step: int) -> dict[int, Step]:
         """Return the steps whose gradients were accepted, by their number in the block."""
-        (handle, model, loss_of), steps = self._handles[name], {}
+        handle, model = self._handles[name]
+        steps = {}
         delays = iter(self._comparison.delays(self._index, block))
         for step in handle:
             if step - first_step >= len(self._batches):
                 return steps
             began, batch = perf_counter(), self._batches[step - first_step]
-            loss = _backward(loss_of(batch), next(delays))
+            loss = _backward(model(batch), next(delays))
             computed = perf_counter()
             receipt = gq.torch.apply_grad(handle, model)
             model.zero_grad()

@@ -8,9 +8,9 @@ import sys
 import numpy as np
 import pytest
 
-from benchmarks import bench_ray, bench_shapes, docs
+from benchmarks import bench_ray, docs
 from benchmarks.__main__ import QUESTIONS
-from benchmarks.bench_shapes import Measured, moves_of_copyto
+from benchmarks.bench_shapes import Measured
 from benchmarks.cases import CASES, Case
 from benchmarks.measure import Timing, interleave, ratios
 from benchmarks.report import Figure, figures_table
@@ -60,11 +60,10 @@ def test_figures_of_a_shape_expect_the_best_other_of_this_run(with_tensorflow):
     copy = {"slow": [9.0, 9.0, 1.0], "best": [3.0, 4.0, 2.0]}
     lend = {"slow": [5.0], "best": [6.0, 8.0, 4.0]}
     expected = {"ours, ms": 500, "best other / ours": 3, "best other / lending": 6}
-    expected |= {"ours / moving": 2, "lending / moving": 1.2}
     if with_tensorflow:  # it is never the best other
         copy[TENSORFLOW], lend[TENSORFLOW] = [1.5], [2.5]
         expected |= {"TF op / ours": 1.5, "TF op / lending": 2.5}
-    figures = Measured("large", {}, copy, lend, [[2.0], [1.2]]).figures(Timing([0.5]))
+    figures = Measured("large", {}, copy, lend).figures(Timing([0.5]))
     assert {figure.what: figure.median for figure in figures} == expected
     assert {figure.case for figure in figures} == {"large"}
 
@@ -74,13 +73,6 @@ def test_figures_of_ray_expect_ratios_turn_by_turn():
     figures = {f.what: f.cell() for f in bench_ray.figures_of("1 MB", rates | {"one NumPy actor": [5.0, 40.0, 30.0]})}
     assert figures["1 MB, rate: pipelined / one NumPy actor"] == "2.00 (1.50-2.50)"
     assert not any("TF" in what for what in figures)
-
-
-def test_moves_of_copyto_expect_gradients_read_once_and_result_written_once():
-    case = Case("", 3, 2, 2, 100)
-    gradients = [(np.array(ids), np.ones((3, 2), np.float32)) for ids in ([1, 2, 3], [3, 4, 5])]
-    read, written = 2 * (3 * 8 + 3 * 8), 5 * (8 + 8 + 8)
-    assert moves_of_copyto(case, gradients) == (read + written) / (2 * 48)
 
 
 def test_cases_expect_the_same_gradients_every_time():
@@ -106,7 +98,7 @@ def test_replace_between_marks_when_they_are_not_there_expect_error(text):
 
 
 def test_summary_expect_a_section_for_every_question():
-    assert sorted(itertools.chain(*docs.SECTIONS.values())) == sorted(QUESTIONS)
+    assert sorted(docs.SECTIONS.values()) == sorted(QUESTIONS)
 
 
 def test_pages_expect_the_figures_of_the_latest_run():
@@ -120,6 +112,13 @@ def test_pages_expect_the_figures_of_the_latest_run():
     }
 
 
+def test_pages_when_all_figures_are_from_one_run_expect_it_named_once():
+    runs = docs.stored()
+    source = {"environment": runs[docs.STEPS]["environment"], "quick": False}
+    page = docs.pages({path: run | source for path, run in runs.items()})["docs/benchmarks.md"]
+    assert page.count("Run of ") == 1
+
+
 @pytest.mark.slow
 def test_command_expect_a_summary_and_json_with_commit_and_processor(tmp_path):
     command = [
@@ -129,7 +128,6 @@ def test_command_expect_a_summary_and_json_with_commit_and_processor(tmp_path):
         "--quick",
         "--only",
         "tiny",
-        "round",
         "--json",
         tmp_path / "out.json",
     ]
@@ -139,10 +137,8 @@ def test_command_expect_a_summary_and_json_with_commit_and_processor(tmp_path):
     assert {"commit", "cpu", "versions"} <= set(out["environment"])
     summary = done.stdout.partition("## Summary")[2]
     assert "best other / ours" in summary
-    assert "one-row apply, us" in summary
     assert docs.summary(out) in summary
     assert out["questions"]["shapes"]["tiny"]["systems"]
-    assert bench_shapes.COPYTO in out["questions"]["shapes"]["tiny"]["systems"]
 
 
 def test_command_when_pages_are_to_be_written_from_a_part_expect_a_refusal():

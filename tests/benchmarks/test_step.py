@@ -13,7 +13,8 @@ def test_speed_is_gradients_used_per_second_between_blocks_of_one_turn():
         names.DDP: [{"step": step, "gradients": 3} for step in (3.0, 12.0, 36.0)],
     }
     (figure,) = bench_step.figures_of("towers", blocks, bench_step.RATIOS)
-    assert (figure.case, figure.cell()) == ("two workers: DistributedDataParallel", "4.00 (3.00-5.00)")
+    assert figure.case == "two workers: DistributedDataParallel with `torch.optim`"
+    assert figure.cell() == "4.00 (3.00-5.00)"
 
 
 @pytest.mark.frameworks
@@ -23,6 +24,6 @@ def test_all_synchronous_systems_make_the_same_training_in_every_block():
     assert blocks.keys() >= {name for pair in bench_step.RATIOS.values() for name in pair} - {names.FBGEMM}
     expected = blocks[names.ALONE][0]["losses"]
     assert expected[-1] < expected[0] - 0.01
-    for name in blocks.keys() - {names.HOGWILD, names.HEAD}:  # the head alone trains no table
+    for name in blocks.keys() - {names.HOGWILD}:
         for block in blocks[name]:
             np.testing.assert_allclose(block["losses"], expected, atol=1e-3, err_msg=name)

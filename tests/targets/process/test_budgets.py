@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
-from benchmarks.bench_process import be_idle_clients
 from gradquorum.core.rounds.records import ApplyOptions
 from gradquorum.targets.process.client import session
 from gradquorum.targets.process.client import state as client_state
@@ -424,10 +423,35 @@ def test_apply_that_waits_for_its_server_and_then_for_its_round_has_one_timeout(
         assert time.monotonic() - began < 10
 
 
+def be_idle_clients(connection, address, shared_name, number):
+    """Be the parent of many clients that have applied once, and then wait for a step in vain."""
+    children = []
+    for _ in range(number):
+        here, there = os.pipe()
+        child = os.fork()
+        if not child:
+            try:
+                acc = gq.attach(shared_name, address)
+                acc.apply_grad([0], [[1.0]], local_step=None)
+                os.write(there, b".")
+                acc.wait_published(2**62)
+            finally:
+                os._exit(1)
+        os.close(there)
+        assert os.read(here, 1) == b"."
+        os.close(here)
+        children.append(child)
+    connection.send("ready")
+    connection.recv()
+    for child in children:
+        os.kill(child, signal.SIGKILL)
+        os.waitpid(child, 0)
+
+
 @pytest.mark.slow
 def test_200_idle_clients_cost_no_processor_time(server, name):
     acc = gq.SparseConditionalAccumulator("float32", (5, 1), name, target=server.address)
-    process, connection = start_connected(be_idle_clients, server.address, name, 200, True, method="spawn")
+    process, connection = start_connected(be_idle_clients, server.address, name, 200, method="spawn")
     assert connection.poll(300)
     assert connection.recv() == "ready"
     assert acc.num_accumulated() == 200

@@ -1,25 +1,22 @@
-"""What do frameworks cost on top? PyTorch gradients in and out, and micro-batches beside PyTorch's own accumulation."""
+"""How much time and memory do micro-batches take, beside PyTorch's own accumulation?"""
 
 from __future__ import annotations
 
 import importlib.util
 import multiprocessing
-import statistics
-import time
+import resource
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-import gradquorum as gq
-from benchmarks.bench_memory import resident_bytes
 from benchmarks.cases import CASES
-from benchmarks.measure import Timing, cell, digits, interleave, no_garbage_collection, ratios
+from benchmarks.measure import Timing, digits, interleave, ratios
 from benchmarks.report import Figure, Options, Report, table
 
-MICROSECOND, MIB = 1e-6, 2**20
-NUM_BLOCKS = 15
+MIB = 2**20
 NUM_MICRO_BATCHES = 32
 NUM_RUNS = 3
 OWN, BY_HAND = "torch's own accumulation", "cat, unique, index_add_"
@@ -28,60 +25,12 @@ Job = Callable[[], Any]
 
 
 def run(options: Options) -> Report:
-    engine = options.engines[0]
-    report = Report(f"PyTorch: gradients in and out, and {NUM_MICRO_BATCHES} micro-batches ({engine} engine)")
+    report = Report(f"PyTorch: {NUM_MICRO_BATCHES} micro-batches")
     if importlib.util.find_spec("torch") is None:
         report.text.append("left out: torch is not installed (RIVALS=1)\n")
         return report
-    _crossings(report, engine, options.quick)
     _micro_batches(report, options.quick)
     return report
-
-
-# In and out
-
-
-def _crossings(report: Report, engine: str, quick: bool) -> None:
-    """Time one row in and out, as a tensor and as arrays: what the difference is, the adapter takes."""
-    import torch
-
-    import gradquorum.torch as gqt
-
-    embedding = torch.nn.Embedding(10, 16, sparse=True)
-    embedding(torch.tensor([3])).sum().backward()
-    grad = embedding.weight.grad
-    ids, rows = grad._indices()[0].numpy(), grad._values().numpy()
-    acc = gq.SparseConditionalAccumulator("float32", (10, 16), engine=engine)
-    calls: dict[str, tuple[Job, Job]] = {
-        "arrays": (lambda: acc.apply_grad(ids, rows, local_step=None), lambda: acc.take_grad(1)),
-        "tensors": (lambda: gqt.apply_grad(acc, grad, local_step=None), lambda: gqt.take_grad(acc, 1)),
-    }
-    laps: dict[str, tuple[list[float], list[float]]] = {name: ([], []) for name in calls}
-    now = time.perf_counter
-    with no_garbage_collection():
-        for _ in range(NUM_BLOCKS):
-            for name, (apply, take) in calls.items():
-                applies, takes = [], []
-                for _ in range(200 if quick else 1000):
-                    start = now()
-                    apply()
-                    middle = now()
-                    result = take()
-                    takes.append(now() - middle)
-                    applies.append(middle - start)
-                    del result
-                laps[name][0].append(statistics.median(applies) / MICROSECOND)
-                laps[name][1].append(statistics.median(takes) / MICROSECOND)
-    lines = []
-    for i, what in enumerate(("in", "out")):
-        extra = [tensor - array for tensor, array in zip(laps["tensors"][i], laps["arrays"][i], strict=True)]
-        lines.append([what, cell(laps["arrays"][i]), cell(laps["tensors"][i]), cell(extra)])
-        report.figures.append(Figure.of(f"one row {what}, as a tensor instead of arrays, us more", extra))
-        report.data[what] = {"arrays_us": laps["arrays"][i], "tensors_us": laps["tensors"][i]}
-    report.text.append(table(["one row of 16, us", "arrays", "tensors", "more"], lines))
-
-
-# Micro-batches
 
 
 def _batches() -> tuple[int, list[Any]]:
@@ -141,6 +90,15 @@ def jobs() -> dict[str, Job]:
     return {"ours": ours, OWN: own, BY_HAND: by_hand}
 
 
+def resident_bytes() -> int:
+    """Return the memory this process has now, or where that is not known the most it had."""
+    try:
+        return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()
+    except OSError:
+        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        return peak if peak > 2**32 else peak * 1024  # macOS counts bytes
+
+
 def peak_bytes(name: str) -> int:
     """Return by how much memory grows at most while one of the jobs runs several times, its results included.
 
@@ -176,7 +134,7 @@ def _micro_batches(report: Report, quick: bool) -> None:
         if not same or not np.allclose(result._values(), results["ours"]._values(), atol=1e-3):
             raise AssertionError(f"{name}: another gradient than ours")
     del results, result
-    timings = interleave(ways, budget=8 if quick else 30, quick=quick, anchors=["ours"])
+    timings = interleave(ways, budget=4 if quick else 12, quick=quick, anchors=["ours"])
     context = multiprocessing.get_context("spawn")
     memory = {}
     for name in ways:
