@@ -1,5 +1,6 @@
 """From a file of strings to a served answer: learn what each noun of WordNet is a kind of.
 
+    python examples/wordnet.py
     python examples/wordnet.py CHECKPOINT [--workers 2] [--ray local]
     python examples/wordnet.py CHECKPOINT --ask dog.02084071 animal.00015388 plant.00017222
 
@@ -21,7 +22,9 @@ import gradquorum as gq
 from gradquorum.ray import local_cluster
 
 WORDNET = Path("/usr/share/wordnet/data.noun")
-DIM, EPOCHS, BATCH_SIZE, HELD_OUT = 16, 3, 1024, 37_000
+DIM, EPOCHS, HELD_OUT = 16, 3, 37_000
+PAIRS_PER_STEP, BATCHES_PER_STEP = 4096, 4
+BATCH_SIZE = PAIRS_PER_STEP // BATCHES_PER_STEP
 
 
 def read_kinds(path: Path) -> dict[str, set[str]]:
@@ -93,6 +96,17 @@ def auc(model: Model, data: Data) -> float:
     return beaten.mean().item() / len(false)
 
 
+def train_plainly(model: Model, data: Data) -> None:
+    all_nouns, all_kinds = (ids.unique() for ids in data.training.T)
+    optimizer = gq.torch.optim.Adagrad(model.parameters(), lr=0.4, initial_accumulator_value=0.16)
+    for _ in range(EPOCHS):
+        for batch in data.training[torch.randperm(len(data.training))].split(PAIRS_PER_STEP):
+            optimizer.zero_grad()
+            loss_of(model, batch, all_nouns, all_kinds).backward()
+            optimizer.step()
+    print(f"held-out AUC {auc(model.eval(), data):.3f}")
+
+
 def save(checkpoint: Path, pool: gq.torch.WorkerPool, parts: dict) -> None:
     unfinished = Path(f"{checkpoint}.part")
     with pool.gathered():
@@ -110,13 +124,17 @@ def resume(checkpoint: Path, pool: gq.torch.WorkerPool, parts: dict) -> None:
 
 
 def train(model: Model, data: Data, checkpoint: Path, num_workers: int = 0, target: str | None = None) -> None:
-    nouns, kinds = data.training.T
-    loss = functools.partial(loss_of, all_nouns=nouns.unique(), all_kinds=kinds.unique())
-    optimizer = gq.torch.optim.Adagrad(model.parameters(), lr=0.4, initial_accumulator_value=0.01)
+    all_nouns, all_kinds = (ids.unique() for ids in data.training.T)
+    optimizer = gq.torch.optim.Adagrad(model.parameters(), lr=0.4, initial_accumulator_value=0.16)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, gamma=0.8)
     parts = {"model": model, "optimizer": optimizer, "scheduler": scheduler}
 
-    with gq.torch.WorkerPool(model, num_workers, batches_per_step=4, target=target, optimizer=optimizer) as pool:
+    def loss(model: Model, batch: Tensor) -> Tensor:
+        return BATCHES_PER_STEP * loss_of(model, batch, all_nouns, all_kinds)
+
+    with gq.torch.WorkerPool(
+        model, num_workers, batches_per_step=BATCHES_PER_STEP, target=target, optimizer=optimizer
+    ) as pool:
         if checkpoint.exists():
             resume(checkpoint, pool, parts)
             print(f"{checkpoint} has {scheduler.last_epoch} of {EPOCHS} epochs")
@@ -152,13 +170,15 @@ def ray_cluster(address: str, num_workers: int) -> contextlib.AbstractContextMan
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("checkpoint", type=Path, help="a file; if it exists, the training goes on from there")
+    parser.add_argument("checkpoint", type=Path, nargs="?", help="to save to and resume from; without it, a plain loop")
     parser.add_argument("--data", type=Path, default=WORDNET, help="WordNet's data.noun (default: %(default)s)")
     parser.add_argument("--workers", type=int, default=0, help="how many; by default all runs in this process")
     parser.add_argument("--ray", metavar="ADDRESS", help='of a cluster to train on; "local" starts one')
     parser.add_argument("--ask", nargs="+", metavar="NAME", help="do not train: is this noun of these kinds?")
     args = parser.parse_args()
 
+    if args.checkpoint is None and (args.ask or args.workers or args.ray):
+        parser.error("--ask, --workers and --ray need a checkpoint: give a file as the first argument")
     if args.ask:
         if len(args.ask) < 2:
             parser.error("--ask needs a noun and at least one kind")
@@ -169,9 +189,13 @@ def main() -> None:
 
     if not args.data.is_file():
         parser.error(f"{args.data} is missing: run `apt-get install wordnet-base`, or give your data.noun as --data")
-    args.checkpoint.parent.mkdir(parents=True, exist_ok=True)
     torch.manual_seed(0)
     data = split(read_kinds(args.data))
+    if args.checkpoint is None:
+        train_plainly(Model(), data)
+        return
+
+    args.checkpoint.parent.mkdir(parents=True, exist_ok=True)
     with ray_cluster(args.ray, args.workers) if args.ray else contextlib.nullcontext():
         train(Model(), data, args.checkpoint, args.workers, "ray" if args.ray else None)
 

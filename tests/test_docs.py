@@ -1,7 +1,10 @@
 """The programs in the documentation do what it says, and its links lead somewhere."""
 
 import doctest
+import inspect
 import re
+import subprocess
+import sys
 
 import pytest
 
@@ -69,8 +72,22 @@ def test_every_named_block_is_used_by_a_test():
 
 def test_overview_names_everything_at_the_top_level():
     words = set(re.findall(r"\w+", (DOCS / "api.md").read_text()))
-    names = {name for name in gq.__all__ if not name.startswith("_")} | {status.name for status in gq.ApplyStatus}
+    names = {name for name in gq.__all__ if not name.startswith("_")}
     assert names - words == set()
+
+
+def test_accumulators_page_names_every_argument_of_the_constructor_and_every_status():
+    words = set(re.findall(r"`(\w+)", prose_of(DOCS / "accumulator.md")))
+    names = {*inspect.signature(gq.SparseConditionalAccumulator).parameters, *gq.ApplyStatus.__members__}
+    assert names - words == set()
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="servers need Linux")
+def test_accumulators_three_processes_print_what_its_threads_print(tmp_path):
+    (tmp_path / "program.py").write_text(manual.block("accumulator-processes"))
+    done = subprocess.run([sys.executable, "program.py"], cwd=tmp_path, capture_output=True, text=True, timeout=100)
+    assert (done.returncode, done.stdout, done.stderr) == (0, blocks_of(DOCS / "accumulator.md")[0].output, "")
 
 
 def test_internals_list_the_messages_of_the_server():

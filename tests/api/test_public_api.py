@@ -338,7 +338,7 @@ def examples_of(page):
 
 
 def test_readme_examples_print_what_they_say():
-    examples = examples_of("README.md") + examples_of("docs/training.md")
+    examples = examples_of("README.md") + examples_of("docs/accumulator.md")
     assert examples
     for code, output in examples:
         assert run_python(code, "-W", "error::UserWarning").split() == output.split()

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.skipif(not wordnet.WORDNET.exists(), reason="needs the 
 
 EXAMPLE = Path(wordnet.__file__)
 PAGE = (EXAMPLE.parents[1] / "docs" / "tutorial.md").read_text(encoding="utf-8")
-SHOWN = dict(re.findall(r"^\$ python examples/wordnet.py (.*?)\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL))
+SHOWN = dict(re.findall(r"^\$ python examples/wordnet.py ?(.*?)\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL))
 """The output on the page, by the arguments of its command."""
 FIGURE = re.compile(r"-?\b\d\.\d+")
 
@@ -91,6 +91,11 @@ def test_held_out_pairs_are_not_trained_on_and_false_pairs_are_false(begin):
 def test_auc_counts_ties_half():
     held_out, false = torch.tensor([[3, 0], [2, 0]]), torch.tensor([[4, 0], [2, 0], [1, 0], [0, 0]])
     assert wordnet.auc(lambda nouns, kinds: nouns + kinds, wordnet.Data(None, held_out, false)) == (3 + 2.5) / 8
+
+
+def test_plain_loop_reaches_the_auc_on_the_page(begin, capsys):
+    wordnet.train_plainly(*begin())
+    assert_shown("", capsys.readouterr().out)
 
 
 def test_training_reaches_the_auc_on_the_page(trained):
