@@ -28,7 +28,7 @@ def describe(dense: list[Figure], steps: list[Figure], env: dict[str, Any]) -> s
     lines.append(f"| embeddings with `sparse=True` | the import | {_span(steps, IMPORT)} | |")
     lines.append(f"| `EmbeddingBag` with `sparse=True` | the import and `fuse` | {_span(steps, IMPORT_AND_FUSE)} | |")
     for program, models in _PROGRAMS_WITHOUT_GAIN.items():
-        lines.append(f"| {program} | none: `sparsify` does not pay | {_dense_cells(dense, models)} |")
+        lines.append(f"| {program} | none; `sparsify` gives only | {_dense_cells(dense, models)} |")
     lines += ["", "| a pool of two workers with our optimizer, against | on `sparse=True` |", "|---|--:|"]
     lines += [f"| {row.removeprefix(POOL)} | {_span(steps, row)} |" for row in POOL_RIVALS]
     lines += ["", f"{env['cpu']}, {env['num_cpus']} cores; [models, method and all figures](docs/benchmarks.md)."]

@@ -162,11 +162,16 @@ def test_hashed_tables_are_as_the_page_says(begin, trains):
 
 @pytest.mark.parametrize(
     ("arguments", "advice"),
-    [("--data none", "install wordnet-base"), ("--ask dog animal", "train first"), ("--ask dog", "at least one kind")],
+    [
+        ("build/none.pt --data none", "install wordnet-base"),
+        ("build/none.pt --ask dog animal", "train first"),
+        ("build/none.pt --ask dog", "at least one kind"),
+        ("--workers 2", "need a checkpoint"),
+    ],
 )
 def test_program_says_what_is_missing(arguments, advice, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(sys, "argv", ["wordnet.py", "build/none.pt", *arguments.split()])
+    monkeypatch.setattr(sys, "argv", ["wordnet.py", *arguments.split()])
     with pytest.raises(SystemExit):
         wordnet.main()
     assert advice in capsys.readouterr().err
