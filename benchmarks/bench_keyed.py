@@ -9,6 +9,7 @@ import itertools
 import multiprocessing
 import os
 import sys
+import tempfile
 import warnings
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
@@ -140,6 +141,35 @@ def _churn(num_ids: int) -> list[Figure]:
     return [Figure(what, last / first, corner="growth")]
 
 
+def _saving(num_ids: int) -> list[Figure]:
+    import torch
+
+    table = gq.torch.KeyedEmbedding(DIM)
+    optimizer = gq.torch.optim.Adagrad(table.parameters())
+    for numbers in torch.arange(num_ids).split(BATCH):
+        optimizer.zero_grad()
+        table(numbers * _SPREAD).sum().backward()
+        optimizer.step()
+    # A table that grows is mapped anew, and its old pages count as resident only once they have been read again.
+    for _ in table.weight.own.table.parts(BATCH):
+        pass
+    num_bytes = 2 * DIM * 4 * num_ids
+    figures = []
+    with tempfile.TemporaryDirectory() as folder:
+        ways = {
+            "`save_checkpoint`": lambda: gq.torch.save_checkpoint(folder, table, optimizer),
+            "`load_checkpoint`": lambda: gq.torch.load_checkpoint(folder, table, optimizer),
+            "both `state_dict`s": lambda: (table.state_dict(), optimizer.state_dict()),
+        }
+        for name, way in ways.items():
+            Path("/proc/self/clear_refs").write_text("5")  # This resets the peak.
+            before = _status_bytes("VmRSS")
+            way()
+            what = f"extra memory of {name} / {num_bytes / 1e9:.1f} GB of rows and state"
+            figures.append(Figure(what, (_status_bytes("VmHWM") - before) / num_bytes, corner="growth"))
+    return figures
+
+
 def run(options: Options) -> Report:
     report = Report("Keyed tables")
     if sys.platform != "linux":
@@ -157,5 +187,8 @@ def run(options: Options) -> Report:
     for measure, arguments in (_growth, (2 * scale, 20 * scale, options.quick)), (_churn, (2 * scale,)):
         with _process() as process:
             report.figures += process.submit(measure, *arguments).result()
+    if OURS in names:
+        with _process() as process:
+            report.figures += process.submit(_saving, 4 * scale).result()
     report.text.append(figures_tables(report.figures))
     return report

@@ -172,15 +172,19 @@ def test_specs_take_dtype_shape_and_reduction(spec):
 TORCH_SIGNATURES = {
     "Embedding": "params, name, *, padding_idx=None",
     "KeyedEmbedding": "embedding_dim, *, init=Uniform(low=-0.05, high=0.05), seed=None, padding_idx=None, "
-    "admit_after=1, evict_after=None, dtype=None",
+    "admit_after=1, evict_after=None, dtype=None, device=None",
     "KeyedEmbeddingBag": "embedding_dim, *, mode='mean', include_last_offset=False, "
-    "init=Uniform(low=-0.05, high=0.05), seed=None, padding_idx=None, admit_after=1, evict_after=None, dtype=None",
+    "init=Uniform(low=-0.05, high=0.05), seed=None, padding_idx=None, admit_after=1, evict_after=None, dtype=None, "
+    "device=None",
     "EmbeddingBag": "params, name, *, mode='mean', include_last_offset=False, padding_idx=None",
     "make_parameters": "model, optimizer, *, num_workers=None, reduction_type='MEAN_BY_COUNT', init=None, seed=0,"
     " max_norm=None, checkpoint=None, checkpoint_every=None, **options",
     "make_replica": "model, params, *, whole=()",
     "fetch": "replica, ids=()",
+    "freeze": "model",
     "fuse": "model",
+    "save_checkpoint": "folder, model, optimizer=None, *, extra=None",
+    "load_checkpoint": "folder, model, optimizer=None",
     "load_parameters": "model, params",
 }
 

@@ -9,14 +9,17 @@ import subprocess
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 
+import gradquorum as gq
 from gradquorum.targets.ray.local_cluster import confined
 
 torch = pytest.importorskip("torch")
 pytest.importorskip("tqdm")
 wordnet = pytest.importorskip("examples.wordnet")
 hashing = pytest.importorskip("benchmarks.hashing")
+exporting = pytest.importorskip("tests.torch.exporting")
 pytestmark = pytest.mark.skipif(not wordnet.WORDNET.exists(), reason="needs the package wordnet-base")
 
 EXAMPLE = Path(wordnet.__file__)
@@ -133,6 +136,22 @@ def test_two_workers_stopped_while_saving_and_resumed_end_as_one_worker_does(beg
 def test_another_process_answers_from_the_checkpoint(trained, folder):
     (arguments,) = (arguments for arguments in SHOWN if "--ask" in arguments)
     assert_shown(arguments, run(folder, arguments), tolerance=0.15)
+
+
+@exporting.QUIET
+def test_frozen_model_has_the_same_auc_in_onnx_runtime_without_gradquorum(begin, trained, folder):
+    model, data = begin()
+    model.eval().load_state_dict(torch.load(folder / "build/first.pt")["model"])
+    exporting.onnx(gq.torch.freeze(model), (torch.arange(2), torch.arange(2)), folder / "model.onnx")
+    np.savez(folder / "pairs.npz", data.held_out.T.numpy(), data.false.T.numpy())
+    code = """
+        import numpy as np, onnxruntime
+        session = onnxruntime.InferenceSession("model.onnx", providers=["CPUExecutionProvider"])
+        true, false = (session.run(None, {"x0": x0, "x1": x1})[0] for x0, x1 in np.load("pairs.npz").values())
+        false.sort()
+        print((false.searchsorted(true) + false.searchsorted(true, "right")).mean() / 2 / len(false))
+    """
+    assert float(exporting.run_without_gradquorum(code, folder)) == pytest.approx(wordnet.auc(model, data), abs=1e-6)
 
 
 @pytest.mark.ray

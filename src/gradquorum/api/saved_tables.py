@@ -24,7 +24,7 @@ def load_tables(folder: str | os.PathLike[str]) -> Parameters:
     the rows, but not the optimizer's state, and does not follow later saves. Threads and forked children may share it.
 
     Args:
-        folder: one that `Parameters` have saved to, on any target and with any number of shards.
+        folder: from `Parameters` or `gradquorum.torch.save_checkpoint`, on any target and with any number of shards.
 
     Raises:
         InvalidArgumentError: it has no checkpoint, or a damaged one.

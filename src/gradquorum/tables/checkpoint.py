@@ -5,14 +5,13 @@ Each shard writes and reads its own rows. ``docs/formats.md`` has the format, an
 
 from __future__ import annotations
 
-import itertools
 import math
 import os
 import secrets
 import socket
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import IO, Annotated, Any, Literal, cast
+from typing import IO, Annotated, Any, Literal, Protocol, cast
 
 import msgspec
 import numpy as np
@@ -24,14 +23,13 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables.keyed import KeyedTable
 from gradquorum.tables.settings import Keying, Settings
 from gradquorum.tables.share import Slots, slices
-from gradquorum.tables.table import AbstractTable, TableLayout
-from gradquorum.tables.table_set import TableSet
+from gradquorum.tables.table import TableLayout
 
 MANIFEST = "manifest.safetensors"
 _FORMAT = "gradquorum.parameters"
 _VERSIONS = "1", "2"
 """Only a checkpoint with keyed tables has the second."""
-PART_NAME = r"rows-[0-9a-f]{16}-[0-9]+\.safetensors"
+PART_NAME = r"(?:rows|rest)-[0-9a-f]{16}-[0-9]+\.safetensors"
 HALF_WRITTEN = ".gradquorum-parameters.tmp"
 """Unlike the suffix of a round's file, which others may be writing in the same folder."""
 _SHARE_THE_FOLDER = "on a cluster all nodes must reach the folder, so put it on a shared file system"
@@ -44,8 +42,21 @@ _PIECE_BYTES = 1 << 19
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 
 
+class Storable(Protocol):
+    """What saving and loading need of an `AbstractTable`."""
+
+    layout: TableLayout
+    num_updates: int
+
+    def parts(self, num_rows: int) -> Iterator[dict[str, NDArray[Any]]]:
+        """Yield all ids with their columns, at most so many at a time."""
+
+    def restore(self, part: Mapping[str, NDArray[Any]]) -> None:
+        """Copy in what `parts` has given."""
+
+
 class Part(msgspec.Struct, omit_defaults=True):
-    """One file of a table."""
+    """One file that the manifest lists."""
 
     file: Annotated[str, msgspec.Meta(pattern=rf"\A{PART_NAME}\Z")]
     checksum: str
@@ -71,7 +82,7 @@ class SavedTable(msgspec.Struct, omit_defaults=True):
             raise ValueError("expected the settings of a keyed table for a table without a size, and for no other")
 
 
-class Manifest(msgspec.Struct):
+class Manifest(msgspec.Struct, omit_defaults=True):
     """The table of contents of a checkpoint."""
 
     step: Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
@@ -79,11 +90,16 @@ class Manifest(msgspec.Struct):
     training: str | None = None
     """Tells one training from another; like `writer`, it is not in those of release 0.2.0."""
     writer: str = "another program"
+    rest: Part | None = None
+    """What a model has beside its tables. Only the adapter that wrote it reads it."""
 
     @property
     def files(self) -> set[str]:
-        """The names of the files of rows."""
-        return {part.file for table in self.tables.values() for part in table.parts}
+        """The names of the files that it lists."""
+        files = {part.file for table in self.tables.values() for part in table.parts}
+        if self.rest is not None:
+            files.add(self.rest.file)
+        return files
 
     @property
     def mark(self) -> str:
@@ -128,21 +144,36 @@ def try_writing(folder: str) -> None:
         raise OSError(error.errno, words, folder) from error
 
 
-def write_tables(tables: TableSet, folder: str) -> dict[str, SavedTable]:
+def write_tables(tables: Mapping[str, Storable], folder: str) -> dict[str, SavedTable]:
     """Write the rows and state of tables, or of shares of them, to new files; return their entries."""
+    return {name: write_table(folder, table, table.layout) for name, table in tables.items()}
+
+
+def write_table(folder: str, table: Storable, layout: TableLayout) -> SavedTable:
+    """Write those columns of a table that a layout has to new files, and return the table's entry."""
+    (shape, dtype), _, share, keying = layout
+    saved = SavedTable(shape, cast(Any, dtype.name), layout.kind, table.num_updates, [], keying=keying)
+    saved.num_nonfinite = 0
+    if isinstance(table, KeyedTable):
+        saved.clock = table.clock
+    shard = None
+    if share.is_hashed:
+        shard = share.shard, share.num_shards
     token = secrets.token_hex(8)
-    names = (f"rows-{token}-{number}.safetensors" for number in itertools.count())
-    return {name: _write_table(folder, table, names) for name, table in tables.items()}
+    for arrays in table.parts(min(_PART_BYTES // _bytes_per_id(table.layout), _PART_ROWS)):
+        for column in table.layout.widths.keys() - layout.widths.keys():
+            arrays.pop(column, None)
+        name = f"rows-{token}-{len(saved.parts)}.safetensors"
+        saved.parts.append(Part(name, _write(folder, name, arrays, format=f"{_FORMAT}.rows"), shard))
+        saved.num_nonfinite += _count_nonfinite(arrays)
+        del arrays  # Otherwise two parts would be in memory while the next one is copied.
+    return saved
 
 
-def _write_table(folder: str, table: AbstractTable, names: Iterator[str]) -> SavedTable:
-    (shape, dtype), _, share, keying = layout = table.layout
-    shard, parts, num_nonfinite = (share.shard, share.num_shards) if share.is_hashed else None, [], 0
-    for arrays, name in zip(table.parts(min(_PART_BYTES // _bytes_per_id(layout), _PART_ROWS)), names, strict=False):
-        parts.append(Part(name, _write(folder, name, arrays, format=f"{_FORMAT}.rows"), shard))
-        num_nonfinite += _count_nonfinite(arrays)
-    clock, dtype_name = table.clock if isinstance(table, KeyedTable) else 0, cast(Any, dtype.name)
-    return SavedTable(shape, dtype_name, layout.kind, table.num_updates, parts, num_nonfinite, keying, clock)
+def write_rest(folder: str, arrays: Mapping[str, NDArray[Any]]) -> Part:
+    """Write what a model has beside its tables to a new file."""
+    name = f"rest-{secrets.token_hex(8)}-0.safetensors"
+    return Part(name, _write(folder, name, arrays, format=f"{_FORMAT}.rest"))
 
 
 def _write(folder: str, name: str, arrays: Mapping[str, NDArray[Any]], **metadata: str) -> str:
@@ -176,24 +207,32 @@ def write_manifest(file: IO[bytes], manifest: Manifest) -> None:
 
 def check_fits(folder: str, manifest: Manifest, settings: Settings) -> None:
     """Refuse the checkpoint of other tables."""
-    expected = {
-        name: (shape, dtype.name, settings.optimizers[name].kind) for name, (shape, dtype) in settings.tables.items()
-    }
-    got = {name: (saved.shape, saved.dtype, saved.optimizer) for name, saved in manifest.tables.items()}
-    if got != expected:
-        name = next(name for name in (*expected, *got) if got.get(name) != expected.get(name))
-        raise InvalidArgumentError(
-            f"{folder}: {name}: expected {_describe(expected.get(name))}, got {_describe(got.get(name))}; load it "
-            "into Parameters of its own kind, and carry the rows over with export or export_rows, and assign"
-        )
+    layouts = {name: TableLayout(spec, settings.optimizers[name]) for name, spec in settings.tables.items()}
+    remedy = "load it into Parameters of its own kind, and carry the rows over with export or export_rows, and assign"
+    check_layouts(folder, manifest, layouts, remedy)
 
 
-def _describe(table: tuple[tuple[int, ...], str, str] | None) -> str:
-    if table is None:
-        return "no such member"
-    shape, dtype, optimizer = table
-    kind = f"keyed table with rows {list(shape[1:])}" if shape[0] < 0 else f"table {list(shape)}"
-    return f"a {kind} of {dtype} with {optimizer}"
+def check_layouts(folder: str, manifest: Manifest, layouts: Mapping[str, TableLayout], remedy: str) -> None:
+    """Refuse the checkpoint of other tables. A layout without an optimizer fits the state of any."""
+    for name in (*layouts, *manifest.tables):
+        expected = got = "no such member"
+        layout = layouts.get(name)
+        if layout is not None:
+            expected = _describe(layout.spec.shape, layout.spec.dtype.name)
+            if layout.optimizer is not None:
+                expected += f" with {layout.kind}"
+        if (saved := manifest.tables.get(name)) is not None:
+            got = _describe(saved.shape, saved.dtype)
+            if layout is None or layout.optimizer is not None:
+                got += f" with {saved.optimizer}"
+        if got != expected:
+            raise InvalidArgumentError(f"{folder}: {name}: expected {expected}, got {got}; {remedy}")
+
+
+def _describe(shape: tuple[int, ...], dtype: str) -> str:
+    if shape[0] < 0:
+        return f"a keyed table with rows {list(shape[1:])} of {dtype}"
+    return f"a table {list(shape)} of {dtype}"
 
 
 def num_nonfinite(folder: str, saved: SavedTable) -> int:
@@ -203,7 +242,7 @@ def num_nonfinite(folder: str, saved: SavedTable) -> int:
     return sum(_count_nonfinite(read_arrays(os.path.join(folder, part.file)).arrays) for part in saved.parts)
 
 
-def verify_tables(tables: TableSet, folder: str, manifest: Manifest) -> None:
+def verify_tables(tables: Mapping[str, Storable], folder: str, manifest: Manifest) -> None:
     """Check the files that these tables need, and get the memory for them. Raises like `folder.opened`."""
     for name, table in tables.items():
         if isinstance(table, KeyedTable):
@@ -224,7 +263,7 @@ def verify_tables(tables: TableSet, folder: str, manifest: Manifest) -> None:
             )
 
 
-def load_tables(tables: TableSet, folder: str, manifest: Manifest) -> None:
+def load_tables(tables: Mapping[str, Storable], folder: str, manifest: Manifest) -> None:
     """Copy a verified checkpoint into the tables, inside the block of `folder.opened`."""
     for name, table in tables.items():
         saved = manifest.tables[name]
@@ -269,8 +308,17 @@ def read_manifest(folder: str) -> Manifest:
         ) from error
 
 
-def _read_part(folder: str, part: Part, layout: TableLayout) -> dict[str, NDArray[Any]]:
-    path = os.path.join(folder, part.file)
+def read_rest(folder: str, manifest: Manifest) -> dict[str, NDArray[Any]]:
+    """Return what `write_rest` was given. Raises like `folder.opened`."""
+    if manifest.rest is None:
+        raise InvalidArgumentError(
+            f"{folder}: expected the checkpoint of a model, got one of Parameters; open it with Parameters.load or "
+            "gq.load_tables"
+        )
+    return _read_listed(os.path.join(folder, manifest.rest.file), manifest.rest)
+
+
+def _read_listed(path: str, part: Part) -> dict[str, NDArray[Any]]:
     try:
         arrays, metadata = read_arrays(path)
     except FileNotFoundError:
@@ -280,6 +328,12 @@ def _read_part(folder: str, part: Part, layout: TableLayout) -> dict[str, NDArra
         ) from None
     if metadata[CHECKSUM] != part.checksum:
         raise InvalidArgumentError(f"{path}: expected the file that the manifest lists, got another: it is damaged")
+    return arrays
+
+
+def _read_part(folder: str, part: Part, layout: TableLayout) -> dict[str, NDArray[Any]]:
+    path = os.path.join(folder, part.file)
+    arrays = _read_listed(path, part)
     ids, (shape, dtype) = arrays.get("ids", np.empty(0)), layout.spec
     integers = ["ids", "last"] if layout.spec.is_keyed else ["ids"]
     expected: dict[str, tuple[Any, Any]] = dict.fromkeys(integers, ((ids.size,), np.int64))

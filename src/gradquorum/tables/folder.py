@@ -17,8 +17,10 @@ import secrets
 import shutil
 import socket
 import time
-from collections.abc import Callable, Iterator
-from typing import NamedTuple, ParamSpec, TypeVar
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple, ParamSpec, TypeVar
+
+from numpy.typing import NDArray
 
 from gradquorum.core.checkpoint.files import replacing, sync_folder
 from gradquorum.core.errors import CheckpointError, InvalidArgumentError
@@ -63,7 +65,14 @@ class History(NamedTuple):
 # Saving
 
 
-def save(folder: str, write: Callable[[], Manifest], history: History, *, is_automatic: bool) -> None:
+def save(
+    folder: str,
+    write: Callable[[], Manifest],
+    history: History,
+    *,
+    is_automatic: bool,
+    rest: Mapping[str, NDArray[Any]] | None = None,
+) -> None:
     """Replace the checkpoint in a folder, which is made if necessary. The caller is `waiting_for_lock`.
 
     Args:
@@ -71,6 +80,7 @@ def save(folder: str, write: Callable[[], Manifest], history: History, *, is_aut
         write: has `write_tables` called for all tables, and returns the manifest. Nobody may change them meanwhile.
         history: that of the training.
         is_automatic: whether the user has not asked for this very save. Then it must not destroy anything of value.
+        rest: what a model has beside its tables.
 
     Raises:
         OSError: it could not be written; `CheckpointError` if it is refused. The old checkpoint is as it was.
@@ -87,6 +97,8 @@ def save(folder: str, write: Callable[[], Manifest], history: History, *, is_aut
         try:
             with replacing(os.path.join(folder, MANIFEST), suffix=HALF_WRITTEN) as file:
                 manifest = write()
+                if rest is not None:
+                    manifest.rest = checkpoint.write_rest(folder, rest)
                 manifest.training, manifest.writer = history.training, _this_process()
                 if is_automatic:
                     _check_finite(folder, _own_manifest(folder, history), manifest)

@@ -21,7 +21,9 @@ except ModuleNotFoundError as error:
 from gradquorum.api.legacy_names import set_public_module as _set_public_module
 from gradquorum.core.engine import share_openmp_threads as _share_openmp_threads
 from gradquorum.torch.assignment import assign_grads
+from gradquorum.torch.checkpoints.folder import load_checkpoint, save_checkpoint
 from gradquorum.torch.clipping import clip_grad_norm_
+from gradquorum.torch.freezing import freeze
 from gradquorum.torch.gradients import apply_grad, take_grad
 from gradquorum.torch.micro_batches.accumulator import MicroBatchAccumulator
 from gradquorum.torch.modules import module_specs
@@ -44,11 +46,14 @@ __all__ = [
     "assign_grads",
     "clip_grad_norm_",
     "fetch",
+    "freeze",
     "fuse",
+    "load_checkpoint",
     "load_parameters",
     "make_parameters",
     "make_replica",
     "module_specs",
+    "save_checkpoint",
     "sparsify",
     "take_grad",
 ]

@@ -68,9 +68,10 @@ def make_sealed(name: str, num_bytes: int, *, reserve: bool) -> int:
             os.close(descriptor)
             raise
     except (OSError, OverflowError) as error:
-        raise ResourceExhaustedError(
-            f"no shared memory: {error}; nothing has changed", needed_bytes=num_bytes
-        ) from error
+        words = f"no shared memory: {error}; nothing has changed"
+        if isinstance(error, OSError) and error.errno == errno.EFBIG:
+            words += ". Shared memory and keyed tables count as files, so run the program with `ulimit -f unlimited`"
+        raise ResourceExhaustedError(words, needed_bytes=num_bytes) from error
     return descriptor
 
 

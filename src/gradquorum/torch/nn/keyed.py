@@ -143,7 +143,16 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
         given = [f"{name}={value!r}" for name, value in options.items() if value is not None]
         return ", ".join([str(self.embedding_dim), *given])
 
+    def _is_left_out(self) -> bool:
+        """Tell whether a `state_dict` has only a tensor on ``meta`` for the table."""
+        return self.weight.is_meta or getattr(self.weight, "passes_for_meta", False)
+
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
+        if self._is_left_out():
+            destination[prefix + "weight"] = self.weight
+            if not keep_vars:
+                destination[prefix + "weight"] = torch.empty_like(self.weight, device="meta")
+            return
         if not isinstance(self.weight, KeyedWeight):
             super()._save_to_state_dict(destination, prefix, keep_vars)
             return
@@ -152,6 +161,9 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
     def _load_from_state_dict(
         self, state: Any, prefix: str, metadata: Any, strict: bool, missing: Any, unexpected: list[str], errors: Any
     ) -> None:
+        rows = state.get(prefix + "weight")
+        if self._is_left_out() and (rows is None or rows.is_meta):
+            return
         if not isinstance(self.weight, KeyedWeight):
             super()._load_from_state_dict(state, prefix, metadata, strict, missing, unexpected, errors)
             return
@@ -190,6 +202,7 @@ class KeyedEmbedding(AbstractKeyedEmbedding):
         admit_after: an id gets its row once so many steps have held it. Its earlier gradients are dropped.
         evict_after: an id that so many steps in a row have not held is forgotten. None for never.
         dtype: float32 or float64; by default PyTorch's.
+        device: the CPU; or ``"meta"`` for a table that lives only on the shards of a pool on Ray.
 
     Raises:
         InvalidArgumentError: an argument is invalid.
@@ -215,8 +228,9 @@ class KeyedEmbedding(AbstractKeyedEmbedding):
         admit_after: int = 1,
         evict_after: int | None = None,
         dtype: torch.dtype | None = None,
+        device: torch.device | str | None = None,
     ) -> None:
-        super().__init__(_new_weight(embedding_dim, init, seed, admit_after, evict_after, dtype), padding_idx)
+        super().__init__(_new_weight(embedding_dim, init, seed, admit_after, evict_after, dtype, device), padding_idx)
 
     @not_compiled
     def forward(self, input: Any) -> Any:
@@ -250,8 +264,9 @@ class KeyedEmbeddingBag(AbstractKeyedEmbedding):
         admit_after: int = 1,
         evict_after: int | None = None,
         dtype: torch.dtype | None = None,
+        device: torch.device | str | None = None,
     ) -> None:
-        super().__init__(_new_weight(embedding_dim, init, seed, admit_after, evict_after, dtype), padding_idx)
+        super().__init__(_new_weight(embedding_dim, init, seed, admit_after, evict_after, dtype, device), padding_idx)
         self.mode, self.include_last_offset = check_mode(mode), include_last_offset
 
     @not_compiled
@@ -261,11 +276,16 @@ class KeyedEmbeddingBag(AbstractKeyedEmbedding):
         return embed_bags(self.weight, input, offsets, per_sample_weights, *options)
 
 
-def _new_weight(dim: Any, init: Any, seed: Any, admit_after: Any, evict_after: Any, dtype: Any) -> KeyedWeight:
+def _new_weight(
+    dim: Any, init: Any, seed: Any, admit_after: Any, evict_after: Any, dtype: Any, device: torch.device | str | None
+) -> KeyedWeight:
+    if device is not None and str(device) not in ("cpu", "meta"):
+        raise InvalidArgumentError(f"device: expected 'cpu' or 'meta' for a keyed table, got {device!r}")
     dtype = torch.get_default_dtype() if dtype is None else dtype
     numpys: Any = next((one for one, torchs in DTYPES.items() if torchs is dtype), None)
     if numpys is None:
         raise InvalidDTypeError(f"dtype: expected torch.float32 or torch.float64 for a keyed table, got {dtype!r}")
     seed = int(torch.randint(2**63 - 1, (), device="cpu")) if seed is None else as_integer("seed", seed)
     spec = TableSpec((-1, check_count("embedding_dim", dim)), numpys)
-    return KeyedWeight(ModuleTable.of(spec, Keying.of(init, seed, "", admit_after, evict_after)))
+    own = ModuleTable.of(spec, Keying.of(init, seed, "", admit_after, evict_after))
+    return KeyedWeight(own, is_meta=str(device) == "meta")

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import types
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import torch
 
-from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.errors import GradQuorumError, InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch.modules import EMBEDDINGS
 from gradquorum.torch.nn.embeddings import Embedding, EmbeddingBag
@@ -40,23 +41,30 @@ def copy_with(model: Any, weights: Mapping[str, MemberWeight]) -> Any:
         if isinstance(module, EMBEDDINGS) and isinstance(weight := memo.get(id(_weight_of(module))), TableWeight):
             memo[id(module)] = stand_in(path, module, weight)
             tables.append(module)
+    with copying(model, memo, {name: named[name] for name in weights}):
+        copied = copy.deepcopy(model, memo)
+        for module in tables:  # other code may read its attributes
+            own = {name: value for name, value in vars(module).items() if name not in _OF_ANY_MODULE}
+            vars(memo[id(module)]).update(copy.deepcopy(own, memo))
+        for name, weight in weights.items():
+            weight.adopt(named[name], memo)
+    return copied
+
+
+@contextlib.contextmanager
+def copying(model: torch.nn.Module, memo: dict[int, Any], replaced: Mapping[str, torch.Tensor]) -> Iterator[None]:
+    """Return a block in which to `deepcopy` a model with this memo. It may keep no view of a `replaced` parameter."""
     try:
-        with _CopyTensors({name: named[name] for name in weights}):
-            copied = copy.deepcopy(model, memo)
-            for module in tables:  # other code may read its attributes
-                own = {name: value for name, value in vars(module).items() if name not in _OF_ANY_MODULE}
-                vars(memo[id(module)]).update(copy.deepcopy(own, memo))
-            for name, weight in weights.items():
-                weight.adopt(named[name], memo)
-    except InvalidArgumentError:
+        with _CopyTensors(replaced):
+            yield
+    except GradQuorumError:
         raise
     except (TypeError, RuntimeError, copy.Error) as error:
         raise InvalidArgumentError(
             f"model: expected one that copy.deepcopy can copy, got {type(error).__name__}: {error}; take that part off "
-            "the model, and give it to the replica afterwards"
+            "the model, and give it to the copy afterwards"
         ) from error
-    _rebind_closures(memo, {id(one) for one in (*model.modules(), *named.values())} & memo.keys())
-    return copied
+    _rebind_closures(memo, {id(one) for one in (*model.modules(), *model.parameters())} & memo.keys())
 
 
 def _rebind_closures(memo: dict[int, Any], parts: set[int]) -> None:

@@ -20,7 +20,7 @@ from gradquorum.tables.optimizers import RowOptimizer
 from gradquorum.tables.settings import Keying, check_folder
 from gradquorum.torch.modules import EMBEDDINGS, check_model, sparse_spec, survey
 from gradquorum.torch.tensors import DTYPES, check_parameters
-from gradquorum.torch.weights.keyed import KeyedWeight
+from gradquorum.torch.weights.keyed import KeyedWeight, is_keyed
 from gradquorum.torch.weights.table import TableWeight, check_params
 
 UNFREEZE_FIRST = "To train a layer only later, give it to make_parameters unfrozen, and freeze it on the replica"
@@ -108,7 +108,7 @@ def _choose_inits(members: dict[str, Any], tables: dict[int, Any], init: Any, se
         raise InvalidArgumentError(
             f"init: expected gq.init.Uniform(low, high), gq.init.Normal(mean, std) or a mapping by member, got {init!r}"
         )
-    if isinstance(init, Initializer) and not any(one.is_meta for one in members.values()):
+    if isinstance(init, Initializer) and not any(one.is_meta and not is_keyed(one) for one in members.values()):
         raise InvalidArgumentError(
             "init: expected a model with tables on the meta device to draw, got one that has all its values; to "
             "replace some, give a mapping by member"
@@ -150,6 +150,8 @@ def load_parameters(model: torch.nn.Module, params: Parameters) -> None:
         parameter = named[name]
         if isinstance(parameter, KeyedWeight):
             parameter.own.fill(params.export_rows(member))
+            if parameter.is_meta:
+                _replace(model, parameter, KeyedWeight(parameter.own, parameter.requires_grad))
             continue
         values = torch.from_numpy(params.export(member)).reshape(parameter.shape)
         if parameter.is_meta:

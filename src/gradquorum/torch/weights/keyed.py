@@ -28,17 +28,24 @@ class KeyedWeight(AbstractTableWeight):
 
     Attributes:
         own: the table.
+        passes_for_meta: whether a `state_dict` has a tensor on ``meta`` in place of the table.
     """
 
-    OWN_ATTRIBUTES = "own", "fetched"
+    OWN_ATTRIBUTES = "own", "fetched", "passes_for_meta"
 
     own: ModuleTable
     member = "keyed table"
+    passes_for_meta = False
 
-    def __new__(cls, own: ModuleTable, requires_grad: bool = True, dtype: Any = None) -> KeyedWeight:
+    def __new__(
+        cls, own: ModuleTable, requires_grad: bool = True, dtype: Any = None, is_meta: bool = False
+    ) -> KeyedWeight:
         """Make the weight of a table. Its `dtype` may be one that no table has, as after `Module.half`."""
         _watch_pytorchs_optimizers()
-        self: KeyedWeight = super().__new__(cls, empty_like_table(own.table.layout.spec).to(dtype), requires_grad)
+        empty = empty_like_table(own.table.layout.spec).to(dtype)
+        if is_meta:
+            empty = empty.to("meta")
+        self: KeyedWeight = super().__new__(cls, empty, requires_grad)
         self.own = own
         return self
 
@@ -81,7 +88,8 @@ class KeyedWeight(AbstractTableWeight):
     def _refusal(self, name: str, is_write: bool) -> InvalidArgumentError:
         return InvalidArgumentError(
             f"{name}: expected a tensor with numbers, got the weight of a keyed table; read rows by calling its module "
-            f"or with export_rows, set them with init= or assign, and {USE_OURS}"
+            f"or with export_rows, set them with init= or assign, and {USE_OURS}. To export the model, give "
+            "the exporter gq.torch.freeze(model)"
         )
 
     def reduce_for_worker(self) -> tuple[object, ...]:
@@ -90,7 +98,7 @@ class KeyedWeight(AbstractTableWeight):
         return _reading, (self.table, self.own.table.handle, self.requires_grad, self.dtype), (attributes, [], [])
 
     def _arguments(self, memo: Any) -> tuple[Any, ...]:
-        return self.own if memo is None else copy.deepcopy(self.own, memo), self.requires_grad, self.dtype
+        return self.own if memo is None else copy.deepcopy(self.own, memo), self.requires_grad, self.dtype, self.is_meta
 
     def __repr__(self) -> str:
         return f"<weight of a keyed table with rows of {self.table.shape[1]}>"

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import contextlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -12,8 +13,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from gradquorum.core.engine import get_engine
-from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.errors import InvalidArgumentError, ResourceExhaustedError
 from gradquorum.core.system.memfd import MemoryHandle
+from gradquorum.core.system.memory import LARGE_BYTES, available_bytes
 from gradquorum.tables.initializers import DISTRIBUTIONS
 from gradquorum.tables.keyed import KeyedRows, KeyedTable
 from gradquorum.tables.optimizers import RowOptimizer
@@ -77,6 +79,22 @@ class ModuleTable:
         table = self.table
         return self.of, (table.layout.spec, table.keying, table.clock, [self._rows(), table.export_pending()])
 
+    @contextlib.contextmanager
+    def _memory_for_copy(self, columns: Iterable[str]) -> Iterator[None]:
+        """Name a way to save that works if a block cannot copy these columns, before Linux kills the process for it."""
+        layout = self.table.layout
+        needed = len(self.table) * sum(layout.widths[name] for name in columns) * layout.spec.dtype.itemsize
+        try:
+            if needed >= LARGE_BYTES and needed > available_bytes():
+                raise MemoryError("the machine or the container has too little left")
+            yield
+        except MemoryError as error:
+            raise ResourceExhaustedError(
+                f"no memory to copy {needed:,} bytes of a keyed table, as for a state_dict; nothing has changed. "
+                "gq.torch.save_checkpoint and load_checkpoint need no copy",
+                needed_bytes=needed,
+            ) from error
+
     # The optimizer's state
 
     def attach_optimizer_state(self, state: dict[str, Any], rule: RowOptimizer) -> None:
@@ -100,7 +118,8 @@ class ModuleTable:
         rule = self.table.layout.optimizer
         if state is not self._state_owner or not state or rule is None:
             return state
-        columns = {name: torch.from_numpy(array) for name, array in self.table.export_state().items()}
+        with self._memory_for_copy(rule.state_names):
+            columns = {name: torch.from_numpy(array) for name, array in self.table.export_state().items()}
         return state | columns | {name: columns[name][:, 0] for name in rule.state_names if rule.is_rowwise}
 
     def _detach_optimizer_state(self) -> None:
@@ -114,7 +133,8 @@ class ModuleTable:
     # The module's state
 
     def _rows(self) -> Part:
-        found = self.table.export_rows(None)
+        with self._memory_for_copy(["rows"]):
+            found = self.table.export_rows(None)
         return {"ids": found.ids, "rows": found.rows, "last": found.last}
 
     def state_dict(self) -> dict[str, Any]:

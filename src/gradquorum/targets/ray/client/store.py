@@ -389,10 +389,11 @@ class ShardStore(AbstractStore):
     # Checkpoints
 
     @folders.waiting_for_lock
-    def save(self, folder: str, *, is_automatic: bool) -> None:
+    def save(self, folder: str, *, is_automatic: bool, rest: Mapping[str, NDArray[Any]] | None = None) -> None:
         def save() -> None:
             with self._paused():
-                folders.save(folder, functools.partial(self._write, folder), self._history, is_automatic=is_automatic)
+                write = functools.partial(self._write, folder)
+                folders.save(folder, write, self._history, is_automatic=is_automatic, rest=rest)
 
         self._recovering(save)
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 
 import torch
 from torch import Tensor, nn
@@ -12,6 +14,18 @@ from torch.optim import Optimizer
 from gradquorum.core.errors import UnavailableError
 from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.sharded import ShardedWeight
+
+_is_only_looking = ContextVar("is_only_looking", default=False)
+
+
+@contextlib.contextmanager
+def only_looking() -> Iterator[None]:
+    """Allow the `state_dict` of a lost table in a block that needs only keys and shapes."""
+    token = _is_only_looking.set(True)
+    try:
+        yield
+    finally:
+        _is_only_looking.reset(token)
 
 
 def guard_module(name: str, module: nn.Module) -> None:
@@ -53,10 +67,10 @@ class _Guard:
         self._is_lost = is_lost
 
     def __call__(self, *_: object) -> None:
-        if self._is_lost():
+        if not _is_only_looking.get() and self._is_lost():
             raise UnavailableError(
                 f"{self._what}: expected values to save, got none: they were lost when a shard of the pool died. Keep "
-                "your last checkpoint, and load it with load_state_dict"
+                "your last checkpoint, and load it with load_state_dict or gq.torch.load_checkpoint"
             )
 
     def __reduce__(self) -> tuple[object, ...]:

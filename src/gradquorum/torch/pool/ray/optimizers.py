@@ -63,6 +63,20 @@ def row_optimizer(name: str, optimizer: Any, group: Mapping[str, Any]) -> RowOpt
     return kind(**numbers)
 
 
+def state_rule(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> RowOptimizer | None:
+    """Return a row optimizer that keeps the same state as an optimizer does for this group, if there is one."""
+    if isinstance(optimizer, torch.optim.Adagrad):
+        return Adagrad(initial_accumulator_value=optimizer.defaults["initial_accumulator_value"])
+    if isinstance(optimizer, torch.optim.SparseAdam):
+        return SparseAdam()
+    if isinstance(optimizer, torch.optim.SGD) and not group["momentum"]:
+        return SGD()
+    ours = sys.modules.get("gradquorum.torch.optim")
+    if ours is not None and isinstance(optimizer, ours.RowWiseAdagrad):
+        return RowWiseAdagrad()
+    return None
+
+
 def columns_of(name: str, weight: Any, state: Mapping[str, Any], rule: RowOptimizer) -> dict[str, NDArray[Any]]:
     """Return the numbers of a weight and of its optimizer's state as matrices on their own memory.
 

@@ -121,7 +121,7 @@ class ShardedTables:
         self._tables, self.weights = tables, {name: table.weight for name, table in tables.items()}
         self._is_gathered = self._is_closed = False
         specs = {name: sparse_spec(one, one.dtype, "SUM") for name, one in self.weights.items()}
-        drawn = {name: Normal(0, 1) for name, one in self.weights.items() if one.is_meta}
+        drawn = {name: Normal(0, 1) for name, one in self.weights.items() if one.is_meta and not is_keyed(one)}
         keyings = {name: table.keying for name, table in tables.items() if table.keying}
         with contextlib.ExitStack() as stack:
             self.group = AccumulatorGroup(specs, target=target, order="worker", max_per_worker=1)
@@ -206,8 +206,12 @@ class ShardedTables:
         for name in self._on_shards():
             table = self._tables[name]
             table.weight.grad = None
-            values = torch.empty(table.weight.shape, dtype=table.weight.dtype, device="meta")
-            _put(table, torch.nn.Parameter(values), table.kind, table.meta_state)
+            empty: torch.Tensor
+            if own := self._new_keyed(name, table.keying):
+                empty = KeyedWeight(own, is_meta=True)
+            else:
+                empty = torch.nn.Parameter(torch.empty(table.weight.shape, dtype=table.weight.dtype, device="meta"))
+            _put(table, empty, table.kind, table.meta_state)
         self._is_closed = True
         with contextlib.suppress(UnavailableError, ClosedError):
             self._closing.close()
@@ -224,7 +228,8 @@ class ShardedTables:
             if self._tables[name].optimizer is optimizer and not self.weights[name].passes_for_meta:
                 raise InvalidArgumentError(
                     f"optimizer: expected its whole state in the chief, but that of {name!r} is on the shards; save or "
-                    "load it in a block of `with pool.gathered():`"
+                    "load it in a block of `with pool.gathered():`, or with gq.torch.save_checkpoint and "
+                    "load_checkpoint"
                 )
 
     # Moving

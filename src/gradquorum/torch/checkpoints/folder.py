@@ -1,0 +1,179 @@
+"""`save_checkpoint` and `load_checkpoint`, for tables in this process and on the shards of a pool."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterable, Sequence
+from typing import Any, cast
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from gradquorum.api.internal import tables_of
+from gradquorum.api.parameters import store_of
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.system.signals import HeldSignals
+from gradquorum.tables import checkpoint
+from gradquorum.tables import folder as folders
+from gradquorum.tables.checkpoint import Manifest
+from gradquorum.tables.settings import check_folder
+from gradquorum.targets.ray.client.store import ShardStore
+from gradquorum.torch.checkpoints.rest import Rest
+from gradquorum.torch.checkpoints.tables import LocalTable
+from gradquorum.torch.modules import Usage, check_model, survey
+from gradquorum.torch.pool.ray.optimizers import check_optimizers
+from gradquorum.torch.weights.base import MemberWeight
+from gradquorum.torch.weights.keyed import KeyedWeight, is_keyed
+from gradquorum.torch.weights.sharded import ShardedWeight
+
+
+def save_checkpoint(
+    folder: str | os.PathLike[str],
+    model: nn.Module,
+    optimizer: Optimizer | Sequence[Optimizer] | None = None,
+    *,
+    extra: object = None,
+) -> None:
+    """Write a model and its optimizer's state to a folder, without a copy of its tables.
+
+    Keyed tables and embeddings with ``sparse=True`` are written piece by piece; in a pool on Ray, by the shards. The
+    folder holds the old checkpoint or the new one at any moment. `gradquorum.load_tables` opens it, too.
+
+    Args:
+        folder: it is made if necessary, and any checkpoint in it is replaced. On Ray all nodes must reach it.
+        model: any module, also that of an open pool.
+        optimizer: one, a list of several, or None.
+        extra: what else belongs to the checkpoint, such as the epoch, `pool.step` and a scheduler's `state_dict`:
+            tensors, numbers and strings, in lists and dicts.
+
+    Raises:
+        InvalidArgumentError: an argument is invalid.
+        OSError: it could not be written. The old checkpoint is as it was.
+
+    Example:
+        >>> import tempfile, gradquorum as gq
+        >>> users, restored = gq.torch.KeyedEmbedding(1), gq.torch.KeyedEmbedding(1)
+        >>> users.assign([-7], [[0.5]])
+        >>> with tempfile.TemporaryDirectory() as folder:
+        ...     gq.torch.save_checkpoint(folder, users, extra={"epoch": 3})
+        ...     gq.torch.load_checkpoint(folder, restored), len(restored)
+        ({'epoch': 3}, 1)
+    """
+    path = check_folder("folder", folder)
+    check_model(model)
+    try:
+        _save(path, model, _unwrapped(optimizer), extra)
+    except OSError as error:
+        if error.errno is None:
+            raise
+        words = f"{error.strerror}; nothing was saved, and any earlier checkpoint is as it was"
+        raise OSError(error.errno, words, path) from error
+
+
+def load_checkpoint(
+    folder: str | os.PathLike[str], model: nn.Module, optimizer: Optimizer | Sequence[Optimizer] | None = None
+) -> Any:
+    """Load what `save_checkpoint` has written, piece by piece, and return its `extra`.
+
+    Args:
+        folder: from one process, or from a pool with any number of shards.
+        model: like the one that was saved. If it has tables on ``meta``, its pool on Ray must be open.
+        optimizer: like those that were saved; None loads only the model. Shards always load their optimizer's state.
+
+    Raises:
+        FileNotFoundError: no save to this folder has been completed.
+        InvalidArgumentError: the checkpoint is damaged, or of another model or optimizer.
+        ResourceExhaustedError: the tables do not fit into memory. After any of these errors model and optimizer are as
+            they were, because all files are verified first.
+    """
+    path = check_folder("folder", folder)
+    check_model(model)
+    if not os.path.exists(path) or not folders.can_resume(path):
+        raise FileNotFoundError(f"{path}: expected a folder with a checkpoint, got no {checkpoint.MANIFEST} there")
+    return _load(path, model, _unwrapped(optimizer))
+
+
+@folders.waiting_for_lock
+@torch.inference_mode(False)
+def _save(folder: str, model: nn.Module, optimizers: list[Optimizer], extra: object) -> None:
+    usages = survey(model)
+    sharded = _sharded_tables(usages)
+    local = {}
+    if not sharded:
+        local = _local_tables([one for one in usages if one.has_sparse_gradients], optimizers)
+    content = Rest(model, optimizers, [*sharded, *(table.weight for table in local.values())]).encode(extra)
+
+    def write() -> Manifest:
+        return Manifest(0, {name: table.write(folder) for name, table in local.items()})
+
+    if sharded:
+        with sharded[0].current() as params:
+            cast(ShardStore, store_of(params)).save(folder, is_automatic=False, rest=content)
+    else:
+        with HeldSignals() as signals:
+            signals.hold()  # A handler that saves would wait for this save's lock.
+            folders.save(folder, write, folders.History.new(), is_automatic=False, rest=content)
+
+
+@folders.waiting_for_lock
+@torch.inference_mode(False)
+def _load(folder: str, model: nn.Module, optimizers: list[Optimizer]) -> object:
+    usages = survey(model)
+    sharded = _sharded_tables(usages)
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(HeldSignals()).hold()  # Ctrl-C must not leave a part of the model loaded.
+        manifest = stack.enter_context(folders.opened(folder, None))
+        local = {}
+        if not sharded:
+            wanted = [one for one in usages if one.name in manifest.tables or is_keyed(one.weight)]
+            local = _local_tables(wanted, optimizers)
+            remedy = "give a model and optimizers like those that were saved, or no optimizer to load only the model"
+            checkpoint.check_layouts(folder, manifest, {name: table.layout for name, table in local.items()}, remedy)
+        rest = Rest(model, optimizers, [*sharded, *(table.weight for table in local.values())])
+        saved = rest.decode(folder, checkpoint.read_rest(folder, manifest))
+        destinations = {name: table.destination() for name, table in local.items()}
+        checkpoint.verify_tables(destinations, folder, manifest)
+        if sharded:
+            with sharded[0].current() as params:
+                store_of(params).restore(folder)
+        rest.restore(saved)
+        checkpoint.load_tables(destinations, folder, manifest)
+        for name, table in local.items():
+            table.adopt(destinations[name])
+    return saved["extra"]
+
+
+def _unwrapped(given: object) -> list[Optimizer]:
+    """Return the optimizers without the wrappers that accelerate and Lightning put around them."""
+    return [getattr(one, "optimizer", one) for one in check_optimizers(given)]
+
+
+def _local_tables(usages: Iterable[Usage], optimizers: list[Optimizer]) -> dict[str, LocalTable]:
+    return {usage.name: table for usage in usages if (table := LocalTable.of(usage, optimizers))}
+
+
+def _sharded_tables(usages: list[Usage]) -> list[ShardedWeight]:
+    """Return the tables on the shards of a pool. Refuse parameters whose values are neither there nor here."""
+    sharded = {}
+    for name, weight, _ in usages:
+        if isinstance(weight, ShardedWeight):
+            sharded[name] = weight
+        elif weight.is_meta:
+            raise InvalidArgumentError(
+                f"model: {name}: expected values, got a parameter on meta; save and load while its pool on Ray is "
+                "open, or make it on the CPU"
+            )
+        elif isinstance(weight, MemberWeight) and not isinstance(weight, KeyedWeight):
+            raise InvalidArgumentError(
+                f"model: {name}: expected values of its own, got those of Parameters; use Parameters.save and load"
+            )
+    for name, weight in sharded.items():
+        members = tables_of(weight.params)
+        if name != weight.member or members.keys() != sharded.keys():
+            raise InvalidArgumentError(
+                f"model: expected all tables of its pool on the shards, {list(members)}, got {list(sharded)}; give "
+                "the pool's whole model, outside of `with pool.gathered():`"
+            )
+    return list(sharded.values())

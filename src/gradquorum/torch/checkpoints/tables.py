@@ -1,0 +1,122 @@
+"""A model's tables in this process, with their optimizer's state, as the members of a checkpoint folder."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch.optim import Optimizer
+
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.tables import checkpoint
+from gradquorum.tables.optimizers import SGD, RowOptimizer
+from gradquorum.tables.settings import TableSpec
+from gradquorum.tables.share import slices
+from gradquorum.tables.table import Part, TableLayout
+from gradquorum.torch.modules import Usage
+from gradquorum.torch.pool.ray.optimizers import columns_of, group_of, num_updates_of, state_of, state_rule
+from gradquorum.torch.tensors import COVERED_DTYPES
+from gradquorum.torch.weights.keyed import KeyedWeight
+
+
+class LocalTable:
+    """A keyed table, or the weight of an ordinary embedding.
+
+    Attributes:
+        weight: the parameter.
+        layout: its optimizer is None if none of the given ones steps the table.
+    """
+
+    def __init__(self, usage: Usage, optimizer: Optimizer | None, rule: RowOptimizer | None) -> None:
+        self.weight = usage.weight
+        self._name = usage.name
+        self._optimizer = optimizer
+        self._rule = rule or SGD()  # A table without an optimizer has no state, like one with SGD.
+        if isinstance(self.weight, KeyedWeight):
+            self.layout = self.weight.own.table.layout._replace(optimizer=rule)
+        else:
+            self.layout = TableLayout(TableSpec(tuple(self.weight.shape), self.weight.detach().numpy().dtype), rule)
+
+    @classmethod
+    def of(cls, usage: Usage, optimizers: Sequence[Optimizer]) -> LocalTable | None:
+        """Return a parameter as a table, or None if the files of rows cannot hold it with its state."""
+        weight = usage.weight
+        is_keyed = isinstance(weight, KeyedWeight)
+        if not is_keyed and not (usage.is_table and weight.is_cpu and weight.dtype in COVERED_DTYPES):
+            return None
+        owners = [(one, group) for one in optimizers if (group := group_of(one, weight)) is not None]
+        if not owners:
+            return cls(usage, None, None)
+        optimizer, group = owners[0]
+        if len(owners) == 1 and (rule := state_rule(optimizer, group)):
+            return cls(usage, optimizer, rule)
+        if not is_keyed:
+            return None
+        if not weight.requires_grad:
+            return cls(usage, None, None)
+        raise InvalidArgumentError(
+            f"optimizer: {usage.name}: expected one SGD without momentum, Adagrad, SparseAdam or RowWiseAdagrad for a "
+            f"keyed table, got {[type(one).__name__ for one, _ in owners]}"
+        )
+
+    def _state(self) -> dict[str, Any]:
+        if self._optimizer is None:
+            return {}
+        state: dict[str, Any] = self._optimizer.state.get(self.weight, {})
+        return state
+
+    def write(self, folder: str) -> checkpoint.SavedTable:
+        """Write the files of rows, and return the manifest's entry."""
+        table: checkpoint.Storable
+        if isinstance(self.weight, KeyedWeight):
+            if self._rule.state_names:
+                self.weight.own.attach_optimizer_state(self._state(), self._rule)
+            table = self.weight.own.table
+        else:
+            table = _Columns(self.layout, columns_of(self._name, self.weight, self._state(), self._rule))
+        saved = checkpoint.write_table(folder, table, self.layout._replace(optimizer=self._rule))
+        saved.num_updates = num_updates_of(self._state())
+        return saved
+
+    def destination(self) -> checkpoint.Storable:
+        """Return the memory of rows and state, to load into. Nothing changes that a user could see."""
+        if isinstance(self.weight, KeyedWeight):
+            self.weight.own.attach_optimizer_state(self._state(), self._rule)
+            if not self._rule.state_names:
+                self.weight.own.table.reset_state(None)
+            return self.weight.own.table
+        columns = columns_of(self._name, self.weight, self._state(), self._rule)
+        return _Columns(self.layout, {name: np.require(array, requirements="W") for name, array in columns.items()})
+
+    def adopt(self, loaded: checkpoint.Storable) -> None:
+        """Give the optimizer the state that has been loaded into the `destination`."""
+        if isinstance(loaded, _Columns):
+            torch.autograd.graph.increment_version(self.weight)
+            columns = loaded.columns
+        else:
+            columns = {name: np.empty((0, width), self.layout.spec.dtype) for name, width in self.layout.widths.items()}
+        state = state_of(columns, loaded.num_updates, self._rule)
+        if isinstance(self.weight, KeyedWeight):
+            self.weight.own.set_state_owner(state)
+        if self._optimizer is not None and state:
+            self._optimizer.state[self.weight] = state
+
+
+class _Columns:
+    """A table of a fixed size on the memory of tensors."""
+
+    def __init__(self, layout: TableLayout, columns: Part) -> None:
+        self.layout = layout
+        self.columns = columns
+        self.num_updates = 0
+
+    def parts(self, num_rows: int) -> Iterator[Part]:
+        for at in slices(self.layout.spec.shape[0], num_rows):
+            yield {"ids": np.arange(at.start, at.stop), **{name: array[at] for name, array in self.columns.items()}}
+
+    def restore(self, part: Mapping[str, NDArray[Any]]) -> None:
+        for name, array in self.columns.items():
+            array[part["ids"]] = part[name]

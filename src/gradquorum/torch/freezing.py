@@ -1,0 +1,106 @@
+"""`freeze`: a copy of a model that any runtime can serve."""
+
+from __future__ import annotations
+
+import copy
+from typing import cast
+
+import torch
+from torch import Tensor, nn
+
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.torch import _compat
+from gradquorum.torch.modules import Usage, check_model, survey
+from gradquorum.torch.nn.frozen import FrozenEmbedding, FrozenEmbeddingBag, FrozenTable
+from gradquorum.torch.nn.fuse import HOOK_KEY
+from gradquorum.torch.nn.keyed import KeyedEmbedding, KeyedEmbeddingBag
+from gradquorum.torch.replicas.copying import copying
+from gradquorum.torch.weights.base import MemberWeight
+from gradquorum.torch.weights.keyed import KeyedWeight, is_keyed
+from gradquorum.torch.weights.sharded import ShardedWeight
+from gradquorum.torch.weights.sparsified import SparsifiedWeight
+from gradquorum.torch.weights.table import AbstractTableWeight
+
+
+def freeze(model: nn.Module) -> nn.Module:
+    """Return a copy for inference, in which keyed tables are ordinary tensors. The model stays as it is.
+
+    The copy gives what the model gives in `eval()`; bags may differ by rounding. `torch.export`, `torch.jit.trace` and
+    `torch.onnx.export` take it, also with a variable batch size, and what they write runs without gradquorum. It is in
+    `eval()`, needs no gradients, and is neither fused nor sparsified.
+
+    Args:
+        model: any module, also that of an open pool. The rows of its tables must fit into this process.
+
+    Raises:
+        InvalidArgumentError: it cannot be copied, has a parameter without values, or has a subclass of a keyed
+            embedding with a `forward` of its own.
+
+    Example:
+        >>> import torch, gradquorum as gq
+        >>> users = gq.torch.KeyedEmbedding(1)
+        >>> users.assign([-7, 2**62], [[1.0], [2.0]])
+        >>> gq.torch.freeze(users)(torch.tensor([2**62, 8])).tolist()
+        [[2.0], [0.0]]
+    """
+    check_model(model)
+    memo: dict[int, object] = {}
+    keyed: list[tuple[nn.Module, nn.Module, FrozenTable]] = []
+    for usage in survey(model):
+        _check_has_values(usage)
+        weight = usage.weight
+        if is_keyed(weight):
+            table = FrozenTable(cast(AbstractTableWeight, weight).export_rows(None)).to(weight.device, weight.dtype)
+            memo[id(weight)] = nn.Parameter(table.rows[:0].clone())
+            for module, _ in usage.owners:
+                stand_in = _stand_in(usage.name, module)
+                memo[id(module)] = stand_in
+                keyed.append((module, stand_in, table))
+        elif isinstance(weight, (ShardedWeight, SparsifiedWeight)):
+            memo[id(weight)] = nn.Parameter(_copy_of_values(weight))
+    with copying(model, memo, {}):
+        frozen = copy.deepcopy(model, memo)
+        for module, stand_in, table in keyed:
+            vars(stand_in).update(copy.deepcopy(module.__getstate__(), memo))
+            del stand_in.weight
+            stand_in.frozen = table
+    for module in frozen.modules():
+        for hooks in _compat.call_hooks(module):
+            if HOOK_KEY in hooks:
+                del hooks[HOOK_KEY]
+    frozen.requires_grad_(False)
+    frozen.train(False)
+    return frozen
+
+
+def _check_has_values(usage: Usage) -> None:
+    weight = usage.weight
+    if weight.is_meta:
+        raise InvalidArgumentError(
+            f"model: {usage.name}: expected values, got a parameter on meta; freeze the model while its pool is open, "
+            "or load a checkpoint into one on the CPU"
+        )
+    if isinstance(weight, MemberWeight) and not isinstance(weight, (KeyedWeight, ShardedWeight)):
+        raise InvalidArgumentError(
+            f"model: {usage.name}: expected values of its own, got those of Parameters; copy them into an ordinary "
+            "model with gq.torch.load_parameters, and freeze that"
+        )
+
+
+def _stand_in(name: str, module: nn.Module) -> nn.Module:
+    forward = getattr(module.forward, "__func__", None)
+    if forward is KeyedEmbedding.forward:
+        return FrozenEmbedding()
+    if forward is KeyedEmbeddingBag.forward:
+        return FrozenEmbeddingBag()
+    raise InvalidArgumentError(
+        f"model: {name}: expected a plain keyed embedding, got a {type(module).__name__} with a forward of its own; "
+        "move that code to a module around the embedding"
+    )
+
+
+def _copy_of_values(weight: Tensor) -> Tensor:
+    if isinstance(weight, ShardedWeight):
+        with weight.current() as params:
+            return torch.from_numpy(params.export(weight.member))
+    return weight.detach().clone()

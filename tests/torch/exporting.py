@@ -1,0 +1,53 @@
+"""The ways out of PyTorch. Each takes a model, an example and a path, and returns what serves inputs of any size."""
+
+import functools
+import subprocess
+import sys
+import textwrap
+
+import pytest
+import torch
+
+QUIET = pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
+"""PyTorch's exporters warn of their own future. A warning that a trace may be wrong stays an error."""
+
+
+def program_of(model, example, strict=False):
+    shapes = [[torch.export.Dim.AUTO] * one.ndim for one in example]
+    return torch.export.export(model, example, dynamic_shapes=shapes, strict=strict)
+
+
+def onnx(model, example, path, dynamo=True):
+    runtime = pytest.importorskip("onnxruntime")
+    pytest.importorskip("onnxscript")
+    axes = {f"x{at}": {axis: f"n{at}{axis}" for axis in range(one.ndim)} for at, one in enumerate(example)}
+    if dynamo:
+        shapes = [dict.fromkeys(each, torch.export.Dim.DYNAMIC) for each in axes.values()]
+        torch.onnx.export(model, example, path, input_names=[*axes], dynamic_shapes=shapes, dynamo=True)
+    else:
+        torch.onnx.export(model, example, path, input_names=[*axes], dynamic_axes=axes, dynamo=False)
+    session = runtime.InferenceSession(path, providers=["CPUExecutionProvider"])
+
+    def serve(*inputs):
+        outputs = session.run(None, {name: one.numpy() for name, one in zip(axes, inputs, strict=True)})
+        return tuple(map(torch.from_numpy, outputs))
+
+    return serve
+
+
+WAYS = {
+    "eager": lambda model, example, path: model,
+    "trace": lambda model, example, path: torch.jit.trace(model, example),
+    "export": lambda model, example, path: program_of(model, example).module(),
+    "strict export": lambda model, example, path: program_of(model, example, strict=True).module(),
+    "onnx": onnx,
+    "traced onnx": functools.partial(onnx, dynamo=False),
+}
+
+
+def run_without_gradquorum(code, folder):
+    """Return what some code prints in a process where importing gradquorum raises."""
+    code = "import sys; sys.modules['gradquorum'] = None\n" + textwrap.dedent(code)
+    done = subprocess.run([sys.executable, "-c", code], cwd=folder, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
+    return done.stdout

@@ -1,0 +1,319 @@
+"""A training goes on from its checkpoint folder with the same bits, wherever its tables were and are."""
+
+import collections
+import contextlib
+import copy
+import errno
+import functools
+import math
+import os
+import resource
+import signal
+import tracemalloc
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import gradquorum as gq
+from gradquorum.ray import Target
+from gradquorum.tables import checkpoint
+
+torch = pytest.importorskip("torch")
+gqt = pytest.importorskip("gradquorum.torch")
+optim = pytest.importorskip("gradquorum.torch.optim")
+models = pytest.importorskip("tests.torch.keyed_model")
+lost = pytest.importorskip("gradquorum.torch.pool.ray.lost")
+nn = torch.nn
+
+BATCHES = models.BATCHES
+GOLDEN = Path(__file__).with_name("golden_checkpoint")
+ADAGRAD = functools.partial(optim.Adagrad, initial_accumulator_value=0.5)
+
+
+class Model(models.Model):
+    def __init__(self, seed=0, device=None):
+        super().__init__(seed, admit_after=2, evict_after=4, device=device)
+        self.fixed = nn.Embedding(7, 2, sparse=True)
+        self.norm = nn.BatchNorm1d(2)
+        self.again = self.user
+
+    def forward(self, ids):
+        return super().forward(ids) + self.norm(self.fixed(ids % 7)).exp().mean()
+
+
+def trained(make_optimizer=ADAGRAD, num_steps=5, seed=0, device=None):
+    model = Model(seed, device)
+    optimizer = make_optimizer(model.parameters())
+    models.train(model, optimizer, BATCHES[:num_steps])
+    return model, optimizer
+
+
+def state_of(model, optimizer):
+    return copy.deepcopy([model.state_dict(), optimizer.state_dict()])
+
+
+def with_momentum(parameters):
+    user, tags, *others = parameters
+    return optim.SGD([{"params": [user, tags]}, {"params": others, "momentum": 0.5}])
+
+
+@contextlib.contextmanager
+def limited(kind, num_bytes):
+    before = resource.getrlimit(kind)
+    resource.setrlimit(kind, (num_bytes, before[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(kind, before)
+
+
+def status_bytes(field):
+    return 1024 * int(Path("/proc/self/status").read_text().partition(f"{field}:")[2].split()[0])
+
+
+@pytest.mark.parametrize(("saved_at", "loaded_at"), [(5, 0), (5, 9), (0, 9)])
+@pytest.mark.parametrize("make", [ADAGRAD, optim.SparseAdam, optim.RowWiseAdagrad, optim.SGD, with_momentum])
+def test_saved_and_resumed_trainings_end_like_an_undisturbed_one(make, saved_at, loaded_at, tmp_path):
+    first = trained(make, saved_at)
+    second = trained(make, loaded_at, seed=1)
+    second[1].param_groups[0]["lr"] = 7.0
+    gqt.save_checkpoint(tmp_path, *first)
+    gqt.load_checkpoint(tmp_path, *second)
+    for training in first, second:
+        models.train(*training, BATCHES[saved_at:])
+        models.assert_same(state_of(*training), state_of(*trained(make, len(BATCHES))))
+
+
+@pytest.mark.parametrize("with_optimizer", [True, False])
+def test_model_alone_and_load_tables_open_the_folder(with_optimizer, tmp_path):
+    model, optimizer = trained()
+    gqt.save_checkpoint(tmp_path, model, [optimizer] * with_optimizer)
+    other, other_optimizer = trained(optim.SparseAdam, seed=1)
+    kept = state_of(other, other_optimizer)[1]
+    gqt.load_checkpoint(tmp_path, other)
+    models.assert_same(state_of(other, other_optimizer), [model.state_dict(), kept])
+    tables = gq.load_tables(tmp_path)
+    models.assert_same(tables.export_rows("user.weight"), model.user.export_rows())
+    models.assert_same(tables.export("fixed.weight"), model.fixed.weight.detach().numpy())
+
+
+def test_lost_table_is_not_saved_over_its_checkpoint_but_can_be_loaded(tmp_path):
+    gqt.save_checkpoint(tmp_path, *trained())
+    model, optimizer = trained(num_steps=0)
+    lost.guard_module("user.weight", model.user)
+    lost.guard_optimizer("user.weight", optimizer, model.user.weight)
+    for parts in [model], [model, optimizer]:
+        with pytest.raises(gq.UnavailableError, match="lost"):
+            gqt.save_checkpoint(tmp_path, *parts)
+        gqt.load_checkpoint(tmp_path, *parts)
+    models.assert_same(state_of(model, optimizer), state_of(*trained()))
+
+
+PLAIN = {"best": -math.inf, 3: (None, True, "é", [0.1, 2**100]), "at": collections.Counter([4]), (1,): {2}}
+TENSORS = [
+    torch.tensor(1.5).bfloat16(),
+    torch.arange(6).view(2, 3).T,
+    torch.arange(4)[3::2],
+    torch.empty(0, 2),
+    torch.eye(2).to_sparse(),
+    np.arange(3),
+]
+
+
+def small_training(num_steps):
+    model = nn.Sequential(gqt.KeyedEmbedding(1, init=None, seed=0), nn.PReLU(init=0.5))
+    optimizer = optim.Adagrad(model.parameters(), lr=1.0)
+    models.train(model, optimizer, [torch.tensor(-7)] * num_steps)
+    return model, optimizer
+
+
+def test_extra_values_come_back_also_from_the_first_folder_of_this_format(tmp_path):
+    gqt.save_checkpoint(tmp_path, *small_training(2), extra=[PLAIN, TENSORS])
+    for folder in tmp_path, GOLDEN:
+        plain, tensors = gqt.load_checkpoint(folder, *(loaded := small_training(0)))
+        assert repr(plain) == repr(PLAIN)
+        models.assert_same(tensors, TENSORS)
+        torch.testing.assert_close(state_of(*loaded), state_of(*small_training(2)))
+
+
+@pytest.mark.parametrize(
+    ("part", "make_part", "make_optimizer", "words"),
+    [
+        ("tags", lambda: gqt.KeyedEmbedding(4), ADAGRAD, r"tags.weight: expected a keyed table with rows \[3\]"),
+        ("more", lambda: gqt.KeyedEmbedding(4), ADAGRAD, "more.weight: expected no such member"),
+        ("head", lambda: nn.Linear(3, 2), ADAGRAD, r"head.weight: expected a tensor \[1, 3\], got a tensor \[2, 3\]"),
+        ("norm", nn.Identity, ADAGRAD, "norm.weight: .* got no such entry"),
+        ("more", nn.Identity, optim.SparseAdam, "with Adagrad, got .* with SparseAdam"),
+        ("more", nn.Identity, lambda parameters: ADAGRAD([*parameters][::-1]), "state of the optimizers"),
+    ],
+)
+def test_folder_of_another_model_is_refused_and_changes_nothing(part, make_part, make_optimizer, words, tmp_path):
+    other = Model(1)
+    setattr(other, part, make_part())
+    gqt.save_checkpoint(tmp_path, other, make_optimizer(other.parameters()))
+    with pytest.raises(gq.InvalidArgumentError, match=words):
+        gqt.load_checkpoint(tmp_path, *(training := trained()))
+    models.assert_same(state_of(*training), state_of(*trained()))
+
+
+def test_damage_to_any_file_is_refused_and_changes_nothing(tmp_path):
+    training = trained()
+    for folder in tmp_path, tmp_path / "none":
+        with pytest.raises(FileNotFoundError, match="expected a folder with a checkpoint"):
+            gqt.load_checkpoint(folder, *training)
+    gqt.save_checkpoint(tmp_path, *trained(seed=1))
+    for path in tmp_path.iterdir():
+        content = path.read_bytes()
+        path.write_bytes(content[:-1] + bytes([content[-1] ^ 1]))
+        with pytest.raises(gq.InvalidArgumentError, match="damaged"):
+            gqt.load_checkpoint(tmp_path, *training)
+        path.write_bytes(content)
+    models.train(*training, BATCHES[5:7])
+    models.assert_same(state_of(*training), state_of(*trained(num_steps=7)))
+
+
+@pytest.mark.filterwarnings("ignore:.*fork")
+def test_full_disk_or_kill_at_any_file_leaves_the_old_checkpoint(tmp_path, monkeypatch):
+    old = trained(seed=1)
+    new = trained()
+    gqt.save_checkpoint(tmp_path, *old)
+    files = set(os.listdir(tmp_path))
+
+    def save(num_written, fail):
+        calls = iter([os.replace] * num_written)
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "replace", lambda *paths: next(calls, fail)(*paths))
+            gqt.save_checkpoint(tmp_path, *new)
+
+    def fill_disk(*_):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    for num_written in range(len(files)):
+        if not (child := os.fork()):
+            try:
+                save(num_written, lambda *_: os.kill(os.getpid(), signal.SIGKILL))
+            finally:
+                os._exit(1)
+        assert os.waitpid(child, 0)[1] == signal.SIGKILL
+        gqt.load_checkpoint(tmp_path, *(loaded := trained(num_steps=0)))
+        models.assert_same(state_of(*loaded), state_of(*old))
+        with pytest.raises(OSError, match=f"No space.*earlier checkpoint is as it was.*{tmp_path}"):
+            save(num_written, fill_disk)
+        assert set(os.listdir(tmp_path)) == files
+    with pytest.raises(gq.InvalidArgumentError, match=r"extra\['data'\]: expected .* got a PosixPath"):
+        gqt.save_checkpoint(tmp_path, *new, extra={"data": tmp_path})
+    models.assert_same(state_of(*new), state_of(*trained()))
+
+
+@pytest.fixture(scope="module")
+def large():
+    """A table with 64 MiB of rows, and as much state."""
+    table = gqt.KeyedEmbedding(1024)
+    optimizer = optim.Adagrad(table.parameters())
+    models.train(lambda ids: table(ids).sum(), optimizer, torch.arange(1 << 14).split(512))
+    return table, optimizer
+
+
+@pytest.mark.parametrize("with_optimizer", [True, False])
+def test_saving_and_loading_hold_one_file_at_a_time(large, with_optimizer, tmp_path, monkeypatch):
+    monkeypatch.setattr(checkpoint, "_PART_BYTES", 8 << 20)
+    table, optimizer = large
+    tracemalloc.start()
+    try:
+        gqt.save_checkpoint(tmp_path, table, [optimizer] * with_optimizer)
+        if with_optimizer:
+            gqt.load_checkpoint(tmp_path, table, optimizer)
+        assert 4 << 20 < tracemalloc.get_traced_memory()[1] < 12 << 20
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize("part", [0, 1])
+def test_t7_state_dict_without_the_memory_names_save_checkpoint(large, part, monkeypatch):
+    def fail(*_):
+        raise MemoryError("std::bad_alloc")
+
+    for name, replacement in [
+        ("torch.weights.module_table.available_bytes", lambda: 1 << 20),
+        (f"tables.keyed.KeyedTable.{['export_rows', 'export_state'][part]}", fail),
+    ]:
+        with monkeypatch.context() as patch, pytest.raises(gq.ResourceExhaustedError, match="save_checkpoint"):
+            patch.setattr(f"gradquorum.{name}", replacement)
+            large[part].state_dict()
+
+
+def test_t7_keyed_table_under_a_limit_of_file_size_names_the_limit():
+    with pytest.raises(gq.ResourceExhaustedError, match="ulimit -f unlimited"), limited(resource.RLIMIT_FSIZE, 1 << 40):
+        gqt.KeyedEmbedding(1)
+
+
+def train_in(pool, optimizer, batches):
+    for _ in pool.backward(lambda model, ids: model(ids), batches):
+        optimizer.step()
+
+
+def test_workers_on_one_machine_follow_a_load(tmp_path):
+    model, optimizer = trained()
+    with gqt.WorkerPool(model, 0, batches_per_step=1) as pool:
+        for step in pool.backward(lambda model, ids: model(ids), BATCHES[5:10] + BATCHES[6:]):
+            optimizer.step()
+            if step.number == 0:
+                gqt.save_checkpoint(tmp_path, model, optimizer)
+            if step.number == 4:
+                gqt.load_checkpoint(tmp_path, model, optimizer)
+    models.assert_same(state_of(model, optimizer), state_of(*trained(num_steps=len(BATCHES))))
+
+
+def on_ray(model, optimizer, num_shards):
+    return gqt.WorkerPool(model, 0, batches_per_step=1, target=Target(num_shards), optimizer=optimizer)
+
+
+@pytest.mark.ray
+@pytest.mark.parametrize("make", [optim.SparseAdam, pytest.param(ADAGRAD, marks=pytest.mark.soak)])
+def test_one_folder_goes_through_any_number_of_shards_and_back(ray_pool, make, tmp_path):
+    gqt.save_checkpoint(tmp_path, *trained(make), extra=5)
+    for num_shards, device in (2, "meta"), (1, None):
+        model, optimizer = trained(make, 0, seed=1, device=device)
+        with ray_pool.used(), on_ray(model, optimizer, num_shards) as pool:
+            train_in(pool, optimizer, BATCHES[:1])
+            done = gqt.load_checkpoint(tmp_path, model, optimizer)
+            train_in(pool, optimizer, BATCHES[done : done + 3])
+            with pool.gathered(meta=False):
+                model.load_state_dict(model.state_dict())
+            gqt.save_checkpoint(tmp_path, model, optimizer, extra=done + 3)
+            torch.testing.assert_close(gqt.freeze(model)(BATCHES[0]), model.eval()(BATCHES[0]))
+            with pool.gathered():
+                models.assert_same(state_of(model, optimizer), state_of(*trained(make, done + 3)))
+            with pytest.raises(gq.InvalidArgumentError, match="whole model"):
+                gqt.save_checkpoint(tmp_path, model.user)
+        if device:
+            with pytest.raises(gq.InvalidArgumentError, match="on meta"):
+                gqt.save_checkpoint(tmp_path, copy.deepcopy(model))
+    gqt.load_checkpoint(tmp_path, *(loaded := trained(make, 0, seed=2)))
+    models.assert_same(state_of(*loaded), state_of(*trained(make, 11)))
+
+
+@pytest.mark.ray
+def test_table_on_meta_is_trained_saved_and_resumed_while_the_chiefs_memory_stays_flat(ray_pool, tmp_path):
+    batches = torch.arange(1 << 14).split(256)
+    table_bytes = 3 * 4 * 1024 << 14
+
+    def run(batches, num_shards):
+        table = gqt.KeyedEmbedding(1024, device="meta")
+        optimizer = optim.SparseAdam(table.parameters())
+        with ray_pool.used(), on_ray(table, optimizer, num_shards) as pool:
+            with contextlib.suppress(FileNotFoundError):
+                gqt.load_checkpoint(tmp_path, table, optimizer)
+            for _ in pool.backward(lambda table, ids: table(ids).sum(), batches):
+                optimizer.step()
+            gqt.save_checkpoint(tmp_path, table, optimizer)
+            return len(table)
+
+    run(batches[:4], 2)
+    Path("/proc/self/clear_refs").write_text("5")  # This resets the peak.
+    before = status_bytes("VmHWM")
+    run(batches[4:-1], 2)
+    assert run(batches[-1:], 1) == 1 << 14
+    assert sum(path.stat().st_size for path in tmp_path.iterdir()) > table_bytes
+    assert status_bytes("VmHWM") - before < table_bytes / 6
