@@ -237,6 +237,8 @@ void run_keyed(const std::string& set) {
   });
   run("drawing rows, float32" + set,
       [&] { gq::draw_uniform(1, -1.0, 2.0, ids.data(), slots.data(), count, rows.data(), count, width); });
+  for (std::size_t i = 0; i < ids.size(); i += 2) ids[i] = ids[2 * random.below(16) + 1];
+  run("grouping hashes that repeat" + set, [&] { CHECK(gq::group_ids(ids.data(), ids.size()).size == count); });
 }
 
 /// Dense Adam on a table of which each step touches a sixteenth.

@@ -25,6 +25,10 @@ int main() {
     const std::uint64_t spread = random.one_in(2) ? 1 : random.bits();
     for (std::int64_t& id : ids) id = static_cast<std::int64_t>(static_cast<std::uint64_t>(id) * spread);
     check_groups(ids);
+    // Half of the ids crowd into one bucket: as repeats, which take no steps to sort, or as neighbours, which do.
+    const std::size_t num_crowded = random.one_in(2) ? 1 : 1000;
+    for (std::size_t i = 0; i < ids.size(); i += 2) ids[i] = static_cast<std::int64_t>(random.below(num_crowded));
+    check_groups(ids);
   }
   return 0;
 }

@@ -1,5 +1,6 @@
 """A keyed table's memory, and its readers while entries and slots are used again."""
 
+import collections
 import os
 import subprocess
 from pathlib import Path
@@ -10,7 +11,7 @@ import pytest
 import gradquorum as gq
 from gradquorum.core.engine import get_engine
 from gradquorum.core.system import growing
-from gradquorum.tables import key_index
+from gradquorum.tables import key_index, sweep
 from tests.support import STRICT_PYTHON
 from tests.tables.churning import INIT, check_lookup, churn, make, num_bytes, update
 
@@ -128,7 +129,7 @@ def test_sweep_that_fails_half_way_leaves_no_cells_behind(monkeypatch):
 
 def test_more_ids_than_an_index_can_number_are_refused(monkeypatch):
     table = make()
-    monkeypatch.setattr(key_index, "_MAX_CELLS", 1024)
+    monkeypatch.setattr(sweep, "_MAX_CELLS", 1024)
     churn(table, 1)
     with pytest.raises(gq.ResourceExhaustedError, match="take more shards"):
         churn(table, 1)
@@ -172,3 +173,90 @@ def test_lookup_that_is_overtaken_by_a_removal_returns_no_row_of_another_id(monk
 
     monkeypatch.setattr(table, "_gather", overtaken)
     assert not table.lookup(np.array([1]), draws_missing=False).any()
+
+
+@pytest.fixture
+def gradual(monkeypatch):
+    """Have small tables swept as large ones are."""
+    monkeypatch.setattr(key_index, "_LARGE", 64)
+    monkeypatch.setattr(key_index, "_SWEEP_FROM", 8)
+    monkeypatch.setattr(key_index, "_FREED_BYTES", 1 << 12)
+    for module in key_index, sweep:
+        monkeypatch.setattr(module, "PIECE", 32)
+
+
+@pytest.mark.parametrize("evict_after", [None, 200])
+def test_no_update_of_a_large_table_moves_more_ids_than_its_share(gradual, monkeypatch, evict_after):
+    table, moved = make(evict_after=evict_after), collections.Counter()
+    churn(table, 100, size=16)
+    add_keys = type(table._engine).add_keys
+
+    def counting(engine, cells, salt, ids, numbers):
+        moved[table.clock] += len(ids)
+        add_keys(engine, cells, salt, ids, numbers)
+
+    monkeypatch.setattr(type(table._engine), "add_keys", counting)
+    churn(table, 400, size=16)
+    assert 100 < max(moved.values()) < 400
+    assert len(table) == 16 * (evict_after or 500) + 50 > table._index.slots.end / 1.5
+
+
+@pytest.mark.parametrize(("admit_after", "evict_after"), [(1, None), (1, 60), (2, 90)])
+def test_writes_during_a_sweep_give_what_they_give_without_one(request, admit_after, evict_after):
+    def history():
+        table, rng = make(admit_after=admit_after, evict_after=evict_after), np.random.default_rng(0)
+        seen, num_during = [], 0
+        for number in range(600):
+            ids = rng.choice(300 + 2 * number, 200, replace=False)
+            update(table, ids[:6], 1.0)
+            table.remove(ids[6:8])
+            assigned = ids[8:] if number % 97 == 0 else ids[8:9]
+            table.assign(assigned, np.full((len(assigned), 2), float(number)))
+            seen.append((len(table), hash(table.lookup(np.arange(1500)).tobytes())))
+            num_during += table._index._sweep is not None
+        return seen, num_during
+
+    expected, _ = history()
+    request.getfixturevalue("gradual")
+    seen, num_during = history()
+    assert seen == expected and num_during > 10
+
+
+@pytest.mark.parametrize("method", ["_clear", "keep"])
+def test_sweep_without_memory_fails_no_update_until_the_index_is_full(gradual, monkeypatch, method):
+    def failing(*_):
+        raise gq.ResourceExhaustedError("no memory")
+
+    table = make()
+    churn(table, 60, size=16)
+    with monkeypatch.context() as patch, pytest.raises(gq.ResourceExhaustedError):
+        patch.setattr(sweep.Sweep, method, failing)
+        churn(table, 100, size=16)
+    assert len(table) == 16 * table.clock + 50 > 0.75 * 2048 - 66
+    churn(table, 1, size=16)
+    assert table.contains(np.arange(16 * table.clock)).all()
+
+
+def test_array_that_outgrows_its_mapping_keeps_its_rows_and_shrinks_from_its_end(small_steps):
+    file = growing.GrowingFile()
+    for length in range(1000, 400_000, 1000):
+        file.reserve(0, np.int64, (), length)[-1000:] = 1
+    array = file.array(0, np.int64, (), length)
+    assert array.all() and not file._outgrown
+    file.shrink(0, 1 << 20)
+    assert 0 < array.sum() == file.capacity(0) < length
+
+
+@pytest.mark.parametrize("is_granted", [True, False])
+def test_array_has_its_rows_and_its_memory_with_huge_pages_or_without(monkeypatch, is_granted):
+    if not is_granted:
+        monkeypatch.setattr(growing.pages, "_COLLAPSE", -1)
+        monkeypatch.setattr(growing.pages, "_POPULATE_WRITE", -1)
+    file = growing.GrowingFile()
+    file.reserve(0, np.uint8, (), 1 << 20).fill(1)
+    read = growing.GrowingFile(file.handle).array(0, np.uint8, (), 11 << 20)
+    assert read[: 1 << 20].all()
+    array = file.reserve(0, np.uint8, (), 11 << 20)
+    assert os.fstat(file.handle.descriptor).st_blocks * 512 >= array.nbytes
+    array[0] = array[-1] = 2
+    assert read.sum() == (1 << 20) + 3

@@ -78,8 +78,11 @@ inline void find_keys(const KeyCells& shape, const std::uint64_t* cells, const K
   for (std::size_t begin = 0; begin < count; begin += keys_at_once) {
     const std::size_t end = std::min(count, begin + keys_at_once);
     for (std::size_t i = begin; i < end; ++i) __builtin_prefetch(cells + shape.first(hashes[i - begin] = shape.hash(ids[i])));
-    for (std::size_t i = begin; i < end; ++i)
-      if ((numbers[i] = search(hashes[i - begin], nullptr)) >= 0) __builtin_prefetch(&entries[numbers[i]].last);
+    for (std::size_t i = begin; i < end; ++i) {
+      if ((numbers[i] = search(hashes[i - begin], nullptr)) < 0) continue;
+      __builtin_prefetch(&entries[numbers[i]].id);
+      __builtin_prefetch(&entries[numbers[i]].place);  // A quarter of the entries lie in two cache lines.
+    }
     for (std::size_t i = begin; i < end; ++i) {
       if (numbers[i] >= 0 && acquire(entries[numbers[i]].id) != ids[i]) numbers[i] = search(hashes[i - begin], ids + i);
       const bool is_live = numbers[i] >= 0 && acquire(entries[numbers[i]].last) >= oldest;

@@ -206,7 +206,7 @@ inline bool prefer_merge(const SpanList& list) {
 }
 
 /// Sorts stably: by leading bits into about as many buckets as entries, then within each. Returns where the
-/// result is, or null if too many keys share their leading bits; then nothing has moved.
+/// result is, or null if too many keys share their leading bits; `from` stays as it is.
 inline Entry* bucket_sort(const Entry* from, Entry* to, std::size_t count, std::uint64_t max_key) {
   unsigned shift = 0;
   while ((max_key >> shift) >= 2 * static_cast<std::uint64_t>(count)) ++shift;
@@ -216,7 +216,10 @@ inline Entry* bucket_sort(const Entry* from, Entry* to, std::size_t count, std::
   std::memset(places, 0, num_buckets * sizeof(std::uint32_t));
   std::uint64_t pairs = 0;  // Steps that sorting within buckets may take.
   for (std::size_t i = 0; i < count; ++i) pairs += places[from[i].key >> shift]++;
-  if (pairs > 8 * static_cast<std::uint64_t>(count)) return nullptr;
+  // Repeats of a key count as pairs, but take no steps. Among hashes they are the usual cause, and sorting by bytes is
+  // slowest there: so try, and give up after some steps.
+  const bool is_crowded = pairs > 8 * static_cast<std::uint64_t>(count);
+  if (is_crowded && max_key >> 56 == 0) return nullptr;
   std::uint32_t place = 0;
   for (std::size_t b = 0; b < num_buckets; ++b) {
     const std::uint32_t size = places[b];
@@ -224,11 +227,14 @@ inline Entry* bucket_sort(const Entry* from, Entry* to, std::size_t count, std::
     place += size;
   }
   for (std::size_t i = 0; i < count; ++i) to[places[from[i].key >> shift]++] = from[i];
+  std::uint64_t steps = 0;
   for (std::size_t i = 1; i < count; ++i) {  // No entry is further from its place than its bucket is long.
+    if (to[i - 1].key <= to[i].key) continue;
     const Entry entry = to[i];
     std::size_t hole = i;
     for (; hole > 0 && to[hole - 1].key > entry.key; --hole) to[hole] = to[hole - 1];
     to[hole] = entry;
+    if ((steps += i - hole) > 8 * static_cast<std::uint64_t>(count)) return nullptr;
   }
   return to;
 }

@@ -13,12 +13,9 @@ from msgspec import Struct
 from numpy.typing import NDArray
 
 from gradquorum.core.engine.interface import AbstractEngine
-from gradquorum.core.engine.keys import fractions, random_bits, uniform
+from gradquorum.core.engine.keys import DRAWN_AT_ONCE, fractions, random_bits, uniform
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables.share import slices
-
-DRAWN_AT_ONCE = 1 << 14
-"""Numbers: the temporaries of so many stay in the cache."""
 
 
 class Initializer(Struct, frozen=True):
@@ -96,9 +93,8 @@ def draw_into(
     initializer: Initializer, engine: AbstractEngine, key: int, ids: NDArray[np.int64], table: NDArray[Any], slots: Any
 ) -> None:
     """Write what `draw` would return to slots of a table."""
+    if type(initializer) is Uniform:
+        engine.draw_uniform(key, float(initializer.low), float(initializer.high - initializer.low), ids, table, slots)
+        return
     for part in slices(len(ids), DRAWN_AT_ONCE // max(table.shape[1], 1)):
-        if type(initializer) is Uniform:
-            low, span = float(initializer.low), float(initializer.high - initializer.low)
-            engine.draw_uniform(key, low, span, ids[part], table, slots[part])
-        else:
-            table[slots[part]] = initializer._from_bits(random_bits(key, ids[part], table.shape[1]))
+        table[slots[part]] = initializer._from_bits(random_bits(key, ids[part], table.shape[1]))

@@ -18,6 +18,7 @@ from gradquorum.core.engine.keys import ID, LAST, PLACE
 from gradquorum.core.errors import ResourceExhaustedError
 from gradquorum.core.system.growing import GrowingFile
 from gradquorum.tables.share import slices
+from gradquorum.tables.sweep import PIECE, Sweep, is_overfull, num_cells_for
 
 Ints = NDArray[np.int64]
 
@@ -25,10 +26,18 @@ _VERSION, _SALT, _NUM_ENTRIES, _NUM_SLOTS, NUM_WORDS = range(5)
 """The file's words that are ours. The version's lowest byte is the binary logarithm of the number of cells."""
 _ENTRIES, NUM_REGIONS = 2, 3
 """The file's regions that are ours. The first two take turns to hold the cells."""
-_MAX_CELLS = 1 << 32
 _AT_ONCE = 1 << 16
 _SWEEP_GROWTH, _SWEEP_FROM = 1.15, 1024
 """A table that forgets is swept when it has grown so much since the last sweep, and by at least so many ids."""
+_LARGE = 1 << 18
+"""A table with more entries is swept over many updates, so that none of them takes long."""
+_NEARLY_FULL = 0.68
+"""The share of its cells at which a large table begins a sweep."""
+_PACE = 20
+"""The work of sweeping for each id that arrives, in entries. A sweep is less than twice the table's entries of work,
+so the table grows by less than a tenth meanwhile, and an index that was nearly full does not overflow."""
+_FREED_BYTES = 1 << 22
+"""So much of the previous index goes back to the system at a time."""
 
 
 class _Numbers:
@@ -70,8 +79,8 @@ class KeyIndex:
         self._entries, self.slots = _Numbers(file.words, _NUM_ENTRIES), _Numbers(file.words, _NUM_SLOTS)
         self._swept_at = 0, 0
         """The entries and slots that the last sweep has left."""
-        self._oldest = 0
-        """That of the last `reserve`. Ids expire only when it changes, and only once it is above 0."""
+        self._sweep: Sweep | None = None
+        """The one that is under way."""
         if is_new:
             self._words[_SALT] = secrets.randbits(63)
             self.clear(0)
@@ -107,18 +116,27 @@ class KeyIndex:
 
     # The writer
 
+    @property
+    def _num_cells(self) -> int:
+        return 1 << (int(self._words[_VERSION]) & 255)
+
+    @property
+    def _spare_region(self) -> int:
+        return ~int(self._words[_VERSION]) >> 8 & 1
+
+    def room(self) -> int:
+        """Return for how many more ids `reserve` has nothing to do."""
+        num_entries = min(3 * self._num_cells // 4, self._file.capacity(_ENTRIES))
+        return num_entries - self._entries.num_used
+
     def reserve(self, count: int, oldest: int) -> None:
         """Make room for so many more ids. Until the clock moves, further calls for parts of them need no memory.
 
         Raises:
             ResourceExhaustedError: there is none. Nothing has changed that anybody could see.
         """
-        is_full = 4 * (self._entries.num_used + count) > 3 << (self.version & 255)
-        grown = zip((self._entries, self.slots), self._swept_at, strict=True)
-        has_grown = any(one.num_used > _SWEEP_GROWTH * had + _SWEEP_FROM for one, had in grown)
-        if is_full or (has_grown and 0 < oldest != self._oldest):
-            self._sweep(count, oldest)
-        self._oldest = oldest
+        if is_overfull(self._num_cells, self._entries.num_used + count):
+            self._sweep_at_once(count, oldest)
         self._file.reserve(_ENTRIES, np.int64, (3,), self._entries.end_after(count))
 
     def put(self, ids: Ints, numbers: Ints, places: Ints, last: Ints | int) -> None:
@@ -126,12 +144,17 @@ class KeyIndex:
         new = np.flatnonzero(numbers < 0)
         numbers[new] = self._entries.take(len(new))
         table = self._table()
-        table[numbers[new], ID] = ids[new]
+        table[:, ID][numbers[new]] = ids[new]
         self._engine.fence()
-        table[numbers, PLACE] = places
+        table[:, PLACE][numbers] = places
         self._engine.fence()  # a reader that finds an id young again must not find the row that it had before
-        table[numbers, LAST] = last
+        table[:, LAST][numbers] = last
         self._engine.add_keys(self._cells(self.version), int(self._words[_SALT]), ids[new], numbers[new])
+        if self._sweep is not None:
+            try:
+                self._sweep.keep(ids, numbers, places)
+            except (MemoryError, ResourceExhaustedError):
+                self._sweep = None
 
     def remove(self, numbers: Ints, slots: Ints) -> None:
         """Make the ids of some entries absent, and free their slots. The next sweep frees the entries."""
@@ -142,43 +165,71 @@ class KeyIndex:
         self._engine.fence()
         self.slots.free = free
 
-    def reserve_anew(self, count: int) -> tuple[int, Ints]:
-        """Return the next version and its empty cells, with room for so many ids in all."""
-        bits = max((count * 3 // 2).bit_length(), 4)  # at most two thirds full, so that some ids fit before the next
-        if 1 << bits > _MAX_CELLS:
-            raise ResourceExhaustedError(f"a keyed table has no room for {count} ids on one shard; take more shards")
-        version = ((self.version >> 8) + 1) << 8 | bits
+    def reserve_anew(self, count: int) -> Ints:
+        """Return the empty cells of the next index, with room for so many ids in all."""
+        self._sweep = None
+        num_cells = num_cells_for(count)
         self._file.reserve(_ENTRIES, np.int64, (3,), count)
-        cells = self._file.reserve(version >> 8 & 1, np.int64, (), 1 << bits)
-        cells.fill(0)  # a sweep may have failed half way
-        return version, cells
-
-    def _sweep(self, count: int, oldest: int) -> None:
-        """Build an index of the ids that are there, with room for so many more, and free the entries of all others."""
-        num_live = sum(len(numbers) for numbers, *_ in self.scan(oldest))
-        version, cells = self.reserve_anew(num_live + count)
-        is_free, is_free_slot = np.ones(self._entries.end, bool), np.ones(self.slots.end, bool)
-        is_free_slot[0] = False
-        for numbers, ids, _, places in self.scan(oldest):
-            self._engine.add_keys(cells, int(self._words[_SALT]), ids, numbers)
-            is_free[numbers] = is_free_slot[np.maximum(places, 0)] = False
-        free, free_slots = np.flatnonzero(is_free).astype(np.uint32), np.flatnonzero(is_free_slot).astype(np.uint32)
-        self._table()[free, PLACE] = 0
-        self._publish(version)
-        self._entries.free, self.slots.free = free, free_slots
-        self._swept_at = self._entries.num_used, self.slots.num_used
+        cells = self._file.reserve(self._spare_region, np.int64, (), num_cells)
+        cells.fill(0)
+        return cells
 
     def clear(self, count: int) -> None:
         """Forget all ids, and make room for so many."""
-        version, _ = self.reserve_anew(count)
+        cells = self.reserve_anew(count)
         self._table()[:, PLACE] = 0
         self._entries.reset(0, np.empty(0, np.uint32))
         self.slots.reset(1, np.empty(0, np.uint32))
         self._swept_at = count, count
-        self._publish(version)
+        self._publish(cells)
+        self._file.release(self._spare_region)
 
-    def _publish(self, version: int) -> None:
+    # Sweeping
+
+    def tidy(self, count: int, num_arrived: int, oldest: int) -> None:
+        """Sweep if that is due, after an update of so many ids, so many of which had no row. This never fails."""
+        try:
+            if self._sweep is None and self._is_sweep_due(count, oldest):
+                if self._entries.end > _LARGE:
+                    self._sweep = self._new_sweep(count + 2 * self._entries.end // _PACE)
+                else:
+                    self._sweep_at_once(count, oldest)
+            if self._sweep is None:
+                self._file.shrink(self._spare_region, _FREED_BYTES)
+                return
+            for _ in range(1 + _PACE * num_arrived // PIECE):
+                if self._advance(self._sweep, oldest):
+                    break
+        except (MemoryError, ResourceExhaustedError):  # If the index gets full, `reserve` will say so.
+            self._sweep = None
+
+    def _is_sweep_due(self, count: int, oldest: int) -> bool:
+        if self._entries.end > _LARGE and self._entries.num_used + count > _NEARLY_FULL * self._num_cells:
+            return True
+        grown = zip((self._entries, self.slots), self._swept_at, strict=True)
+        return oldest > 0 and any(one.num_used > _SWEEP_GROWTH * had + _SWEEP_FROM for one, had in grown)
+
+    def _new_sweep(self, room: int) -> Sweep:
+        return Sweep(self._file, self._spare_region, self._engine, int(self._words[_SALT]), room)
+
+    def _sweep_at_once(self, room: int, oldest: int) -> None:
+        self._sweep = None
+        sweep = self._new_sweep(room)
+        while not self._advance(sweep, oldest):
+            pass
+        self._file.release(self._spare_region)
+
+    def _advance(self, sweep: Sweep, oldest: int) -> bool:
+        """Do a piece of a sweep. After the last, publish its index, free all that is not in it, and return True."""
+        if not sweep.advance(self._table(), self.slots.end, oldest):
+            return False
+        free = [np.flatnonzero(~is_kept).astype(np.uint32) for is_kept in (sweep.has_entry, sweep.has_slot)]
+        self._publish(sweep.cells)
+        self._entries.free, self.slots.free = free
+        self._swept_at = self._entries.num_used, self.slots.num_used
+        self._sweep = None
+        return True
+
+    def _publish(self, cells: Ints) -> None:
+        self._words[_VERSION] = ((self.version >> 8) + 1) << 8 | len(cells).bit_length() - 1
         self._engine.fence()
-        self._words[_VERSION] = version
-        self._engine.fence()
-        self._file.release(~version >> 8 & 1)

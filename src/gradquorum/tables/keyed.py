@@ -205,10 +205,18 @@ class KeyedTable(AbstractTable):
                 self._num_writes += 1
 
     def reserve(self, count: int) -> None:
-        with self._writing():
-            self._reserve(count, count)
+        if os.getpid() != self._writer or not self._has_room(count, count):
+            with self._writing():
+                self._reserve(count, count)
+
+    def _has_room(self, num_ids: int, num_rows: int) -> bool:
+        regions = range(key_index.NUM_REGIONS, key_index.NUM_REGIONS + len(self._widths))
+        num_slots = min(map(self._file.capacity, regions))
+        return num_ids <= self._index.room() and self._index.slots.end_after(num_rows) <= num_slots
 
     def _reserve(self, num_ids: int, num_rows: int) -> None:
+        if self._has_room(num_ids, num_rows):
+            return
         self._index.reserve(num_ids, self._oldest())
         self._columns(self._index.slots.end_after(num_rows), reserve=True)
 
@@ -228,7 +236,8 @@ class KeyedTable(AbstractTable):
         assert ids is not None
         with self._writing():
             numbers, places = self._find_for_write(ids, len(ids), len(ids))
-            places -= places <= 0  # one more update has held those without a row
+            lacks_row = places <= 0
+            places -= lacks_row  # One more update has held them.
             admitted = np.flatnonzero(places <= -self.keying.admit_after)
             rows, *state = self._admit(places, admitted)
             self._draw(ids[admitted], rows, places[admitted])
@@ -237,6 +246,7 @@ class KeyedTable(AbstractTable):
             self._index.put(ids, numbers, places, self.clock + 1)
             self._words[_CLOCK] += 1
             self.num_updates += 1
+            self._index.tidy(len(ids), int(np.count_nonzero(lacks_row)), self._oldest())
 
     def assign(self, ids: NDArray[np.int64] | None, rows: NDArray[Any]) -> None:
         assert ids is not None

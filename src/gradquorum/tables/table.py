@@ -11,9 +11,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.engine.interface import IDLE_THREADS, AbstractEngine
+from gradquorum.core.engine.keys import DRAWN_AT_ONCE
 from gradquorum.core.engine.partition import ALIGNMENT
 from gradquorum.core.engine.row_updates import RowUpdate
-from gradquorum.tables.initializers import DRAWN_AT_ONCE, Initializer, Uniform, draw_into, key_of
+from gradquorum.tables.initializers import Initializer, Uniform, draw_into, key_of
 from gradquorum.tables.optimizers import RowOptimizer, is_custom
 from gradquorum.tables.settings import Keying, TableSpec
 from gradquorum.tables.share import Share, Slots, slices

@@ -9,6 +9,8 @@ from numpy.typing import NDArray
 
 ID, LAST, PLACE = range(3)
 """The columns of the entries."""
+DRAWN_AT_ONCE = 1 << 14
+"""Numbers: the temporaries of so many stay in the cache."""
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 _HALF, _LOW = np.uint64(32), np.uint64(0xFFFFFFFF)
 

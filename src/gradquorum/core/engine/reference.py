@@ -313,7 +313,10 @@ class ReferenceEngine(AbstractEngine):
         self, key: int, low: float, span: float, ids: NDArray[np.int64], table: NDArray[Any], slots: NDArray[np.int64]
     ) -> None:
         _check_in_table(slots, table)
-        table[slots] = keys.uniform(keys.random_bits(key, ids, table.shape[1]), low, span)
+        at_once = max(keys.DRAWN_AT_ONCE // max(table.shape[1], 1), 1)
+        for start in range(0, len(ids), at_once):
+            part = slice(start, start + at_once)
+            table[slots[part]] = keys.uniform(keys.random_bits(key, ids[part], table.shape[1]), low, span)
 
 
 def _check_merged(ids: NDArray[np.int64], table: Floats) -> None:

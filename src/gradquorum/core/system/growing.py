@@ -22,8 +22,10 @@ from gradquorum.core.system.memory import LARGE_BYTES, available_bytes
 
 _REGION_BYTES = 1 << 44
 _NUM_REGIONS = 16
-_STEP_BYTES = 1 << 22
-"""The most that is reserved beyond what was asked for."""
+_STEP_BYTES = 1 << 20
+"""The most that a small array reserves beyond what was asked for."""
+_HUGE_FROM_BYTES = 3 * pages.HUGE_PAGE_BYTES
+"""A larger array grows by huge pages, which are several times cheaper to get, and faster to read at random."""
 
 
 class GrowingFile:
@@ -52,7 +54,9 @@ class GrowingFile:
         self._descriptor = self._file.handle().descriptor
         self._arrays: dict[int, NDArray[Any]] = {}
         self._reserved: dict[int, int] = {}
-        self._allowance = _STEP_BYTES
+        self._outgrown: dict[int, pages.Bytes] = {}
+        """What is left of a region's previous mapping. To unmap gigabytes at once would stall an update."""
+        self._allowance = 4 * _STEP_BYTES
         """The bytes that it may reserve before it asks again how many are left, which is slow."""
 
     def array(self, region: int, dtype: Any, row: tuple[int, ...], length: int) -> NDArray[Any]:
@@ -65,8 +69,7 @@ class GrowingFile:
         if array is None or len(array) < length or array.shape[1:] != row:
             # A new mapping must fault all its pages in again, so take much address space unless that is limited.
             # The old one stays until then: if this fails, the table can still be read and saved.
-            is_limited = resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY
-            shape = math.ceil(max(length, 1) * (1.125 if is_limited else 16)), *row
+            shape = math.ceil(max(length, 1) * (1.125 if _is_address_space_limited() else 16)), *row
             array = np.ndarray(shape, dtype, self._map(region, max(math.prod(shape) * np.dtype(dtype).itemsize, 1)))
             self._arrays[region] = array
         return array[:length]
@@ -86,15 +89,21 @@ class GrowingFile:
             ResourceExhaustedError: there is none.
         """
         had, needed = self._reserved.get(region, 0), length * math.prod(row) * np.dtype(dtype).itemsize
+        mapped = self._arrays.get(region)
         array = self.array(region, dtype, row, length)
+        if mapped is not None and mapped is not self._arrays[region] and not _is_address_space_limited():
+            self._outgrown[region] = _bytes_of(mapped)[:had]
         if needed > had:
-            end = needed + min(needed, _STEP_BYTES)
+            if needed > _HUGE_FROM_BYTES:
+                end = needed + -needed % pages.HUGE_PAGE_BYTES
+            else:
+                end = min(needed + min(needed, _STEP_BYTES), _HUGE_FROM_BYTES)
             try:
                 if end - had > self._allowance:
                     self._allowance = min(available_bytes(), end - had + LARGE_BYTES)
                 if end > _REGION_BYTES or end - had > self._allowance:
                     raise MemoryError("the machine or the container has none left")
-                os.posix_fallocate(self._descriptor, (region + 1) * _REGION_BYTES + had, end - had)
+                self._allocate(region, had, end)
             except (MemoryError, OSError) as error:
                 raise ResourceExhaustedError(
                     f"a keyed table has no memory to grow by {end - had} bytes: {error}; nothing has changed. Let it "
@@ -103,10 +112,54 @@ class GrowingFile:
                 ) from error
             self._reserved[region] = end
             self._allowance -= end - had
+            self._unmap_outgrown(region, 8 * (end - had))
         return array
+
+    def _allocate(self, region: int, start: int, end: int) -> None:
+        offset = (region + 1) * _REGION_BYTES
+        memory = _bytes_of(self._arrays[region])
+        if end > _HUGE_FROM_BYTES and pages.are_huge_pages_allowed():
+            if start <= _HUGE_FROM_BYTES:  # The first rows become huge too: they are those of the most frequent ids.
+                start = 0
+            for page in range(start, end, pages.HUGE_PAGE_BYTES):
+                os.posix_fallocate(self._descriptor, offset + page, 1)  # Linux makes no huge page out of a mere hole.
+            pages.make_huge(memory[start:end])
+        os.posix_fallocate(self._descriptor, offset + start, end - start)
+        pages.populate(memory[start:end])
+
+    def _unmap_outgrown(self, region: int, num_bytes: int) -> None:
+        rest = self._outgrown.pop(region, None)
+        if rest is not None and len(rest) > num_bytes:
+            pages.unpopulate(rest[:num_bytes])
+            self._outgrown[region] = rest[num_bytes:]
+
+    def capacity(self, region: int) -> int:
+        """Return up to which length `reserve` has nothing to do for a region's array."""
+        array = self._arrays.get(region)
+        if array is None or not array.size:
+            return 0
+        return min(len(array), self._reserved.get(region, 0) // array.strides[0])
+
+    def shrink(self, region: int, num_bytes: int) -> None:
+        """Do what `release` does for only the last so many bytes of a region, which takes less long."""
+        end = self._reserved.get(region, 0) - num_bytes
+        if end <= 0:
+            self.release(region)
+        else:
+            self._reserved[region] = end
+            pages.punch_hole(self._descriptor, (region + 1) * _REGION_BYTES + end, _REGION_BYTES - end)
 
     def release(self, region: int) -> None:
         """Give a region's memory back. It reads as zeros from now on, in all processes. This needs no memory."""
         self._arrays.pop(region, None)
+        self._outgrown.pop(region, None)
         if self._reserved.pop(region, 0):
             pages.punch_hole(self._descriptor, (region + 1) * _REGION_BYTES, _REGION_BYTES)
+
+
+def _is_address_space_limited() -> bool:
+    return resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY
+
+
+def _bytes_of(array: NDArray[Any]) -> pages.Bytes:
+    return array.reshape(-1).view(np.uint8)

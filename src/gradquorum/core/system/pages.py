@@ -7,6 +7,7 @@ import functools
 import mmap
 import os
 import weakref
+from pathlib import Path
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,12 +18,15 @@ Bytes = NDArray[np.uint8]
 
 PIECE_BYTES = 1 << 22
 """Memory is moved in pieces of this size, and each is freed before the next is copied."""
+HUGE_PAGE_BYTES = 1 << 21
 
 # Python has no names for these numbers of Linux.
 _PUNCH_HOLE = 0x1 | 0x2  # FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE
 _MOVE_TO = 0x1 | 0x2  # MREMAP_MAYMOVE, MREMAP_FIXED
 _MAP_FIXED = 0x10
 _PROT_NONE = 0
+_POPULATE_WRITE = 23
+_COLLAPSE = 25
 
 
 @functools.cache
@@ -54,9 +58,22 @@ def whole_pages(num_bytes: int) -> int:
     return -(-num_bytes // mmap.PAGESIZE) * mmap.PAGESIZE
 
 
+def _aligned_hint(num_bytes: int) -> int:
+    """Return an address at which a mapping can have huge pages, or 0. If it is taken meanwhile, Linux picks another."""
+    if num_bytes < HUGE_PAGE_BYTES:
+        return 0
+    length = num_bytes + HUGE_PAGE_BYTES
+    start: int = _libc().mmap(0, length, _PROT_NONE, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, -1, 0)
+    if start == -1:
+        return 0
+    _libc().munmap(start, length)
+    return start + -start % HUGE_PAGE_BYTES
+
+
 def map_file(descriptor: int, offset: int, num_bytes: int) -> Bytes:
     """Map a part of a file, shared, for as long as the array or a view of it lives."""
-    start = _checked(_libc().mmap(0, num_bytes, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED, descriptor, offset))
+    rights = mmap.PROT_READ | mmap.PROT_WRITE
+    start = _checked(_libc().mmap(_aligned_hint(num_bytes), num_bytes, rights, mmap.MAP_SHARED, descriptor, offset))
     memory = _array_at(start, num_bytes)
     weakref.finalize(memory, _libc().munmap, start, num_bytes).atexit = False
     return memory
@@ -65,6 +82,35 @@ def map_file(descriptor: int, offset: int, num_bytes: int) -> Bytes:
 def punch_hole(descriptor: int, offset: int, num_bytes: int) -> None:
     """Free a part of a memory file. It reads as zeros from now on, in all processes."""
     _libc().fallocate(descriptor, _PUNCH_HOLE, offset, num_bytes)
+
+
+def populate(memory: Bytes) -> None:
+    """Map pages in one call, which is faster than a fault for each. Before Linux 5.14 this does nothing."""
+    _advise(memory, _POPULATE_WRITE)
+
+
+def unpopulate(memory: Bytes) -> None:
+    """Undo `populate` for a shared mapping. The content stays, and an access maps it again."""
+    _advise(memory, mmap.MADV_DONTNEED)
+
+
+@functools.cache
+def are_huge_pages_allowed() -> bool:
+    """Tell whether this system has huge pages, and its administrator has not turned them off."""
+    try:
+        return "[never]" not in Path("/sys/kernel/mm/transparent_hugepage/enabled").read_text()
+    except OSError:
+        return False
+
+
+def make_huge(memory: Bytes) -> None:
+    """Ask for huge pages under a mapping, which keeps its content. Linux does that from 6.1 on, if it has some."""
+    _advise(memory, _COLLAPSE)
+
+
+def _advise(memory: Bytes, advice: int) -> None:
+    before = memory.ctypes.data % mmap.PAGESIZE
+    _libc().madvise(memory.ctypes.data - before, before + len(memory), advice)
 
 
 def discard(start: int, num_bytes: int, *, is_shared: bool) -> None:

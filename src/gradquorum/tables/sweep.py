@@ -1,0 +1,109 @@
+"""Building the next index of a keyed table in pieces, between which the table is read and written as always."""
+
+from __future__ import annotations
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gradquorum.core.engine.interface import AbstractEngine
+from gradquorum.core.engine.keys import ID, LAST, PLACE
+from gradquorum.core.errors import ResourceExhaustedError
+from gradquorum.core.system.growing import GrowingFile
+
+Ints = NDArray[np.int64]
+
+PIECE = 1 << 15
+"""The entries that one piece of work moves. A piece of counting or clearing is larger, and takes about as long."""
+_MAX_CELLS = 1 << 32
+
+
+def num_cells_for(num_ids: int) -> int:
+    """Return the size of an index that is at most two thirds full, so that some more ids fit before the next."""
+    num_cells = 1 << max((num_ids * 3 // 2).bit_length(), 4)
+    if num_cells > _MAX_CELLS:
+        raise ResourceExhaustedError(f"a keyed table has no room for {num_ids} ids on one shard; take more shards")
+    return num_cells
+
+
+def is_overfull(num_cells: int, num_ids: int) -> bool:
+    """Tell whether so many ids fill more than three quarters of an index."""
+    return 4 * num_ids > 3 * num_cells
+
+
+class Sweep:
+    """Counts the ids that are there, clears cells for them, and moves them in. No reader sees those cells yet.
+
+    It may be dropped at any time, and must be once it has raised `ResourceExhaustedError` or `MemoryError`.
+
+    Attributes:
+        cells: the next index.
+        has_entry: for each entry that there was when the moving began, whether the next index needs it.
+        has_slot: the same for slots.
+    """
+
+    def __init__(self, file: GrowingFile, region: int, engine: AbstractEngine, salt: int, room: int) -> None:
+        """Begin an index in a spare region, with `room` for so many ids beside those that it will count."""
+        self._file, self._region, self._engine, self._salt = file, region, engine, salt
+        self.cells = np.empty(0, np.int64)
+        self.has_entry = self.has_slot = np.empty(0, bool)
+        self._num_expected = room
+        self._num_counted = self._num_cleared = self._num_moved = self._num_kept = 0
+        self._end: int | None = None
+        """Once the moving has begun, the number from which on entries are new to it."""
+
+    def advance(self, entries: Ints, num_slots: int, oldest: int) -> bool:
+        """Do one piece of the work, and tell whether that was the last."""
+        if not len(self.cells):
+            self._count(entries, oldest)
+        elif self._num_cleared < len(self.cells):
+            self._clear()
+        elif self._end is None:
+            self.has_entry = np.zeros(len(entries), bool)
+            self.has_slot = np.zeros(num_slots, bool)
+            self.has_slot[0] = True
+            self._end = len(entries)
+        else:
+            self._move(entries[: len(self.has_entry)], oldest)
+            return self._num_moved == len(self.has_entry)
+        return False
+
+    def _count(self, entries: Ints, oldest: int) -> None:
+        piece = entries[self._num_counted :][: 8 * PIECE]
+        self._num_expected += int(np.count_nonzero(_is_there(piece, oldest)))
+        self._num_counted += len(piece)
+        if self._num_counted == len(entries):
+            self.cells = self._file.array(self._region, np.int64, (), num_cells_for(self._num_expected))
+
+    def _clear(self) -> None:
+        end = min(self._num_cleared + 4 * PIECE, len(self.cells))
+        self._file.reserve(self._region, np.int64, (), end)[self._num_cleared :] = 0
+        self._num_cleared = end
+
+    def _move(self, entries: Ints, oldest: int) -> None:
+        piece = entries[self._num_moved :][:PIECE]
+        is_there = _is_there(piece, oldest)
+        piece[:, PLACE][~is_there] = 0  # Their slots will be those of other ids.
+        at = np.flatnonzero(is_there)
+        self.keep(piece[:, ID][at], at + self._num_moved, piece[:, PLACE][at])
+        self._num_moved += len(piece)
+
+    def keep(self, ids: Ints, numbers: Ints, places: Ints) -> None:
+        """Take ids over with their entries and slots. Call it for all that are written: it may have passed them."""
+        if self._end is None:
+            return
+        is_old = numbers < len(self.has_entry)
+        old = numbers[is_old]
+        lacks_cell = numbers >= self._end
+        lacks_cell[is_old] = ~self.has_entry[old]
+        self._num_kept += int(np.count_nonzero(lacks_cell))
+        if is_overfull(len(self.cells), self._num_kept):
+            raise ResourceExhaustedError("more ids have come during a sweep than it has room for")
+        self._engine.add_keys(self.cells, self._salt, ids[lacks_cell], numbers[lacks_cell])
+        self.has_entry[old] = True
+        self.has_slot[places[(places > 0) & (places < len(self.has_slot))]] = True
+        self._end = max(self._end, int(numbers.max(initial=-1)) + 1)
+
+
+def _is_there(entries: Ints, oldest: int) -> NDArray[np.bool_]:
+    is_there: NDArray[np.bool_] = (entries[:, LAST] >= oldest) & (entries[:, PLACE] != 0)
+    return is_there
