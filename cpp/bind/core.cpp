@@ -84,7 +84,6 @@ NB_MODULE(_native, m) {
   m.def("adopt_openmp", &adopt_openmp,
         "Have the main thread's work run on OpenMP's threads while they spin; return whether there is such a runtime.");
   m.def("end_openmp_team", &gq::OpenMpTeam::end, "End OpenMP's threads if our work has run on them. For before a fork.");
-  m.def("_allow_openmp", &gq::OpenMpTeam::allow, nb::arg("allowed"), "For benchmarks: forbid, or allow again, OpenMP's threads.");
   salt_hashes();
   make_shared_state();
   m.doc() = "The native engine of gradquorum: arithmetic on gradients, and nothing else.";

@@ -38,7 +38,7 @@ class OpenMpTeam {
   /// The size of the team if a job of the caller should run on it, else 0. Whether it spins can only be seen of a team
   /// that has had a job; with `may_start` it gets one for that.
   static std::size_t available(bool may_start) {
-    if (!is_main_thread() || at_work_ || !allowed_) return 0;
+    if (!is_main_thread() || at_work_) return 0;
     const int size = runtime_.max_threads();
     if (size <= 1) return 0;
     timespec before{}, after{};  // The clock of a thread goes on only while it has a core.
@@ -60,9 +60,6 @@ class OpenMpTeam {
     at_work_ = false;
   }
 
-  /// For benchmarks, in the main thread: forbids jobs on the team, or allows them again.
-  static void allow(bool allowed) { allowed_ = allowed; }
-
   /// To be called before a fork. Ends a team that may be of our making: OpenMP would wait for it in the child for ever.
   static void end() {
     if (!is_main_thread() || !known_) return;
@@ -78,7 +75,6 @@ class OpenMpTeam {
 
   static inline Runtime runtime_{};              ///< Written once, before process_.
   static inline std::atomic<pid_t> process_{0};  ///< That adopted it, or 0; atomic.
-  static inline bool allowed_ = true;            ///< See allow().
   static inline bool at_work_ = false;           ///< The main thread is in run().
   static inline bool known_ = false;             ///< clock_ is set.
   static inline clockid_t clock_{};              ///< Of the team's second thread, which may have ended since.
@@ -87,7 +83,6 @@ class OpenMpTeam {
   static std::size_t available(bool) { return 0; }
   template <class Work>
   static void run(Work) {}
-  static void allow(bool) {}
   static void end() {}
 #endif
 };
