@@ -4,6 +4,7 @@ Only a pool does, whose purpose is to run its chief's code: between that chief a
 """
 
 import ast
+import re
 from pathlib import Path
 
 import pytest
@@ -24,6 +25,13 @@ UNPICKLERS = {
     "Unpickler",
     "allow_pickle",
     "loads",
+}
+PICKLING_FILES = {
+    "pool/pickling.py",
+    "pool/script.py",  # These two rebuild code within the pool's pickles.
+    "torch/pool/compiled.py",
+    "pool/variables.py",  # These two pickle values only to compare them.
+    "torch/pool/marks.py",
 }
 MARKS_MEMORY = "from pickle import PickleBuffer"
 """A view of memory, by which Ray knows what to send without a copy. It reads nothing."""
@@ -70,9 +78,11 @@ def test_nothing_in_the_package_but_the_pool_can_unpickle():
         "targets/process/server/connection.py",
         "targets/ray/protocol/codec.py",
     } <= sources.keys()
-    assert [name for name, source in sources.items() if can_unpickle(source)] == ["pool/pickling.py"]
-    users = {name.rpartition("/")[0] for name, source in sources.items() if "pool.pickling" in source}
-    assert users == {"pool", "torch/pool"}
+    assert {name for name, source in sources.items() if can_unpickle(source)} == PICKLING_FILES
+    imports = re.compile(rf"pool(\.| import .*)({'|'.join(Path(name).stem for name in PICKLING_FILES)})\b")
+    del sources["api/legacy_names.py"]  # It only lists where modules have moved.
+    users = {name.rpartition("/")[0] for name, source in sources.items() if imports.search(source)}
+    assert users == {"pool", "torch/pool", "torch/pool/local", "torch/pool/ray"}
 
 
 @pytest.mark.parametrize(

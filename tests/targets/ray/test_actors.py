@@ -149,11 +149,11 @@ def lost(worker, *sequences):
     return in_flight
 
 
-class Sender:
-    """Stands in for the sender of a pipeline: notes what is offered, and how."""
+class Sender(apply.Sender):
+    """A sender without actors: notes what is offered, and how."""
 
-    def __init__(self, in_flight):
-        self.in_flight = in_flight
+    def __init__(self, client):
+        self._client = client
         self.offered = []
 
     def prepare(self, gradients, options, *, keep):
@@ -167,15 +167,14 @@ class Sender:
         raise RuntimeError("no coordinator")
 
     def call_with_retry(self, prepared, thread):
-        self.in_flight.report("it died", prepared.options.worker)
+        self._client.in_flight.report("it died", prepared.options.worker)
         self.offered.append(prepared.options.sequence)
         return ApplyReceipt(ApplyStatus.ACCEPTED, 0, 0, 1)
 
 
 def test_pipeline_offers_nothing_newer_before_its_worker_has_heard_what_is_lost():
-    in_flight = lost("a", 3, 4)
-    sender = Sender(in_flight)
-    client = SimpleNamespace(incarnation=2, in_flight=in_flight, join=lambda worker: None)
+    client = SimpleNamespace(incarnation=2, in_flight=lost("a", 3, 4), join=lambda worker: None)
+    sender = Sender(client)
     pipeline = SubmittingTarget(sender, client, 4)
     first = pipeline.apply((), ApplyOptions(0, "a", 5))
     with pytest.raises(gq.UnavailableError) as caught:
@@ -189,7 +188,7 @@ def test_pipeline_offers_nothing_newer_before_its_worker_has_heard_what_is_lost(
 
 def test_ctrl_c_at_any_moment_of_a_submit_leaves_the_pipeline_usable():
     client = SimpleNamespace(incarnation=2, in_flight=InFlight(), join=lambda worker: None)
-    pipeline = SubmittingTarget(Sender(client.in_flight), client, 1)
+    pipeline = SubmittingTarget(Sender(client), client, 1)
     entry = 0
     while cut_off(lambda: pipeline.apply((), ApplyOptions(0)), entry):
         assert Call(pipeline.apply, (), ApplyOptions(0)).result().result(TIMEOUT)

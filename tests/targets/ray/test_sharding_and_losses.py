@@ -254,11 +254,10 @@ def test_pipeline_goes_on_when_a_callback_exits_its_thread():
     gate = threading.Event()
     sender = SimpleNamespace(
         prepare=lambda _, options, keep: SimpleNamespace(options=options),
-        send=lambda _, prepared, held: prepared,
+        send_together=lambda _, prepared, held: prepared,
         receipt=lambda *_: ApplyReceipt(ApplyStatus.ACCEPTED, 0, 0, 1),
     )
-    in_flight = SimpleNamespace(has_unreported=lambda _: False)
-    client = SimpleNamespace(incarnation=0, in_flight=in_flight, get=lambda call: gate.wait(TIMEOUT) and call)
+    client = SimpleNamespace(incarnation=0, get=lambda call: gate.wait(TIMEOUT) and call)
     target = SubmittingTarget(sender, client, 8)
     first, second = target.apply((), ApplyOptions(None)), target.apply((), ApplyOptions(None))
     first.add_done_callback(lambda _: sys.exit())

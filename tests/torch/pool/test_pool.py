@@ -413,7 +413,8 @@ def test_hooks_on_parameters_run_once_in_the_chief_on_the_merged_gradient(pool_f
 def test_dense_gradient_of_a_large_table_gets_one_line_of_advice(caplog):
     with gq.torch.WorkerPool(nn.Embedding(1 << 18, 4), 0) as pool:
         list(pool.backward(lambda model, ids: model(ids).sum(), BATCHES[:2]))
-    assert [record.getMessage()[-24:] for record in caplog.records] == ["make it with sparse=True"]
+    (advice,) = caplog.messages
+    assert advice.endswith("make it with sparse=True, or on one machine call gq.torch.sparsify(model)")
 
 
 @pytest.mark.parametrize(
