@@ -1,0 +1,27 @@
+"""The benchmark of dense tables with Adam compares like with like."""
+
+import copy
+
+import pytest
+
+
+@pytest.mark.frameworks
+@pytest.mark.soak_only
+def test_all_ways_make_the_same_training():
+    import torch
+
+    from benchmarks.dense_adam import models
+    from benchmarks.dense_adam.__main__ import WAYS, steps
+
+    program = models.bpr(1, clips=True)
+    program.model.double()
+    moves = []
+    for way in WAYS:
+        model = copy.deepcopy(program.model)
+        run = steps(program, model, way)
+        for _ in range(4):
+            next(run)
+        moves.append(model[0].weight.detach() - program.model[0].weight.detach())
+    assert moves[0].abs().max() > 1e-3
+    for move in moves[1:]:
+        torch.testing.assert_close(move, moves[0], rtol=0, atol=1e-12)
