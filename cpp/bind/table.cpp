@@ -227,6 +227,13 @@ void catch_up(nb::tuple arrays, nb::handle last, nb::handle plans, std::size_t n
   missed.commit();
 }
 
+void catch_up_some(nb::tuple arrays, nb::handle last, nb::handle plans, nb::handle indices) {
+  const AdamTableIn in(arrays);
+  const BacklogIn missed(in.table, last, plans);
+  const ArrayIn ids = ids_arg(indices);
+  in.run(ids.dim(0), [&](auto zero) { gq::catch_up_some<decltype(zero)>(in.table, missed.backlog, ints(ids), ids.dim(0)); });
+}
+
 nb::object current_rows(nb::tuple arrays, nb::handle last, nb::handle plans, nb::handle indices, std::size_t num_threads) {
   const AdamTableIn in(arrays);
   const BacklogIn missed(in.table, last, plans);
@@ -294,6 +301,8 @@ void bind_table(nb::module_& m) {
         nb::arg("values"), nb::arg("num_threads"), "Step the rows of the ids and let the others wait, or return False.");
   m.def("catch_up", &catch_up, nb::arg("table"), nb::arg("last"), nb::arg("plans"), nb::arg("num_threads"),
         "Bring all rows up to date.");
+  m.def("catch_up_some", &catch_up_some, nb::arg("table"), nb::arg("last"), nb::arg("plans"), nb::arg("indices"),
+        "Bring the rows of the ids up to date.");
   m.def("current_rows", &current_rows, nb::arg("table"), nb::arg("last"), nb::arg("plans"), nb::arg("indices"),
         nb::arg("num_threads"), "Return the rows of the ids as they would be after catch_up.");
   m.def("find_keys", &find_keys, nb::arg("cells"), nb::arg("salt"), nb::arg("entries"), nb::arg("indices"), nb::arg("oldest"),

@@ -34,6 +34,8 @@ class AdamCheck {
             pass(waiting_);
           }));
     if (valid) gq::step_adam(step, table(dense_), whole.data(), num_threads_);
+    const std::vector<std::int64_t> twice(2, static_cast<std::int64_t>(count));
+    CHECK((count < dense_.num_rows) == accepts([&] { gq::catch_up_some<T>(table(waiting_), backlog_, twice.data(), 2); }));
   }
 
   /// Returns the largest difference that waiting has made.

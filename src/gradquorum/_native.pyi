@@ -164,6 +164,9 @@ def defer_adam(step: tuple, table: tuple, last: object, plans: object, indices: 
 def catch_up(table: tuple, last: object, plans: object, num_threads: int) -> None:
     """Bring all rows up to date."""
 
+def catch_up_some(table: tuple, last: object, plans: object, indices: object) -> None:
+    """Bring the rows of the ids up to date."""
+
 def current_rows(table: tuple, last: object, plans: object, indices: object, num_threads: int) -> object:
     """Return the rows of the ids as they would be after catch_up."""
 

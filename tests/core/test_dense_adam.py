@@ -25,6 +25,8 @@ def train(engine, table, num_steps, capacity, num_threads=1):
             num_passes += 1
             engine.catch_up(table, backlog, num_threads)
             engine.step_adam(step, table, ids, values, num_threads)
+        engine.catch_up_some(table, backlog, written := np.array([count, 0, count]) % num_rows)
+        table.weight[written] *= 0.5
     before = np.array(table)
     rows = engine.current_rows(table, backlog, np.arange(num_rows), num_threads)
     np.testing.assert_array_equal(table, before)

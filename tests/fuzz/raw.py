@@ -300,6 +300,7 @@ def dense_adam(fuzz, rng):
     check(all(map(same_bits, got, want)), "catch_up: got, want", got, want)
 
     ours.last[:] = rng.integers(-2, 6, len(ours.last))
+    fuzz.inside(_native.catch_up_some, got, *ours, *spoil(rng, [ids]))
     fuzz.inside(_native.current_rows, *spoil(rng, [got, *ours, ids, 2]))
     fuzz.inside(_native.defer_adam, step, got, *ours, *spoil(rng, [ids, values, 2]))
     fuzz.inside(_native.step_adam, *spoil(rng, [step, got, ids, values, 2]))

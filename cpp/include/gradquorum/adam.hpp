@@ -109,6 +109,17 @@ void catch_up(const Table& table, Backlog& backlog, std::size_t num_threads) {
   backlog.num_steps = 0;
 }
 
+/// Brings only the rows of `count` ids up to date. If it throws, nothing has changed.
+template <class T>
+void catch_up_some(const Table& table, const Backlog& backlog, const std::int64_t* ids, std::size_t count) {
+  const OwnIds own(ids, count);
+  own.check_in_table(table.num_rows);
+  // One thread does all, because ids may repeat.
+  for_pieces_of_rows(1, count, 3 * table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
+    GRADQUORUM_DISPATCH(catch_up_rows<T>(UpdateTask{table, own.data(), nullptr, begin, end}, backlog, nullptr));
+  });
+}
+
 /// Returns the rows of `count` ids as they would be after catch_up. Throws std::out_of_range or std::bad_alloc.
 template <class T>
 Buffer current_rows(const Table& table, const Backlog& backlog, const std::int64_t* ids, std::size_t count,

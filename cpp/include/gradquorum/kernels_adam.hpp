@@ -103,10 +103,11 @@ GRADQUORUM_TARGET void read_waiting_rows(const Table table, const Backlog backlo
   }
 }
 
-/// Brings the rows of a task up to date. With a `step` they then make that one too; without one the backlog ends.
+/// Brings the rows of a task up to date. With a `step` they then make that one too. A task without ids ends the backlog.
 template <class T>
 GRADQUORUM_TARGET void catch_up_rows(const UpdateTask task, const Backlog backlog, const AdamStep* step) {
   const std::size_t width = task.table.width, ahead = rows_ahead(3 * width * sizeof(T));
+  const std::size_t num_made = task.ids == nullptr ? 0 : backlog.num_steps + (step != nullptr);
   for (std::size_t i = task.begin; i < task.end; ++i) {
     if (task.ids != nullptr && i + ahead < task.end) fetch_waiting_row<T>(task.table, backlog, task.ids[i + ahead]);
     const std::size_t row = task.ids == nullptr ? i : static_cast<std::size_t>(task.ids[i]);
@@ -118,7 +119,7 @@ GRADQUORUM_TARGET void catch_up_rows(const UpdateTask task, const Backlog backlo
       decay_moments(*plan, width, m, v);
     }
     if (step != nullptr) step_elements<T, true, false>(*step, static_cast<const T*>(task.values) + i * width, width, w, m, v);
-    backlog.last[row] = step != nullptr ? static_cast<std::int32_t>(backlog.num_steps + 1) : 0;
+    backlog.last[row] = static_cast<std::int32_t>(num_made);
   }
 }
 

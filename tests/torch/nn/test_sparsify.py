@@ -301,6 +301,46 @@ def test_log_says_once_why_a_table_is_slow(caplog, options, use, reason):
     assert [reason in message for message in said] == ([True] if reason else [])
 
 
+def test_log_names_the_line_that_makes_a_gradient_dense_and_the_option_that_does(caplog):
+    caplog.set_level(logging.INFO, "gradquorum")
+    model, optimizer = trained()
+    model.bag.scale_grad_by_freq = True
+    model.table.weight.register_post_accumulate_grad_hook(lambda weight: weight.grad.numpy().fill(1))
+    train(model, optimizer, 10)
+    assert f"all of its gradient is used at {__file__}:" in caplog.text
+    assert f"used by scale_grad_by_freq at {__file__}:" in caplog.text
+
+
+def test_forgotten_import_gets_one_warning_for_each_table(caplog):
+    model, _ = trained(amsgrad=True)
+    assert not caplog.messages
+    train(model, torch.optim.AdamW(model.parameters()))
+    assert [message.partition(":")[0] for message in caplog.messages] == ["table.weight", "bag.weight"]
+    assert "take gradquorum.torch.optim.AdamW" in caplog.text
+
+
+@pytest.mark.parametrize("sparse", [False, True])
+def test_log_says_once_that_a_large_table_is_not_sparsified(caplog, sparse):
+    caplog.set_level(logging.INFO, "gradquorum")
+    model = gqt.sparsify(nn.Sequential(nn.Embedding(1 << 18, 4, sparse=sparse), nn.Linear(4, 1 << 18)))
+    model.load_state_dict(copy.deepcopy(model.state_dict()), assign=True)
+    train(model, gqt.optim.Adam(model.parameters()), 2)
+    (message,) = caplog.messages
+    assert "262144 x 4" in message and "not sparsified" in message
+
+
+def test_autograd_refuses_the_writes_to_rows_that_it_refuses_in_pytorch():
+    table = trained()[0].table
+    with pytest.raises(RuntimeError, match="leaf Variable"):
+        table.weight[IDS] = 0
+    table.max_norm = 0.1
+    for write in lambda: table(IDS), torch.no_grad()(lambda: table.weight.__setitem__(0, 1)):
+        loss = table.weight.square().sum()
+        write()
+        with pytest.raises(RuntimeError, match="modified by an inplace operation"):
+            loss.backward()
+
+
 @pytest.mark.parametrize("fused", [False, True])
 def test_grad_scaler_unscales_and_skips_an_overflow(fused):
     states = []

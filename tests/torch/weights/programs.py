@@ -30,6 +30,9 @@ F.embedding_bag(ids, w, torch.tensor([0, 0, 4]), mode="max")
 F.embedding_bag(ids, w, torch.tensor([0, 2, 6]), include_last_offset=True, padding_idx=int(ids[1]))
 F.embedding_bag(ids.view(2, 3), w, mode="sum", per_sample_weights=noise[:2])
 F.embedding_bag(ids.view(2, 3), w, mode="sum", per_sample_weights=w[ids[:2]])
+F.embedding(ids, w, max_norm=0.5)
+F.embedding(ids.view(2, 3).T, w, max_norm=1.0, norm_type=1) * F.embedding(ids[0] // 2, w, max_norm=0.5)
+F.embedding_bag(ids.view(2, 3), w, max_norm=0.5, padding_idx=int(ids[0]))
 w[ids - ROWS]
 w[ids.view(3, 2), :]
 w[ids.tolist()]
@@ -46,7 +49,6 @@ table(ids) @ w.T
 F.linear(table(ids), w)
 table(ids) + w.norm()
 w.square().mean() + table(ids)
-F.embedding(ids, w, max_norm=0.5)
 F.embedding(ids, w, scale_grad_by_freq=True)
 torch.embedding(w, ids)
 w[3]
@@ -71,7 +73,12 @@ g.norm(), g.data.norm(1), torch.norm(g.detach()), g.pow(2).sum(), g.abs().sum(),
 g.is_sparse, g.layout == torch.strided, g.shape, g.stride(), g.is_contiguous(), g.requires_grad
 g.data.mul_(0.5); None
 g.detach().clamp_(-0.1, 0.2); None
-g.data.zero_(); None
+g.data.zero_(); g.mean(), g.max()
+g.mean(), g.max(), g.min(), g.abs().min(), g.abs().neg().max(), g.isnan().max()
+g[0] = 0
+g.data[2:40] = 0.0
+g[ids - ROWS] = 0
+g[noise[:, 0] > 0] = 0
 w.grad /= 4
 w.grad = g * 2 + g.clone()
 g.data = g.data.clamp(-0.1, 0.1)
@@ -82,7 +89,7 @@ table(ids).sum().backward()
 OTHERS_ON_GRADIENT = """
 g.numpy().copy(), g.tolist(), np.asarray(g).copy(), np.from_dlpack(g).copy()
 torch.tensor(g), copy.deepcopy(g), reloaded(g), len(repr(g))
-g.norm(dim=1), g.norm(-math.inf), g.sum(0), g.mean(), g.max(), g.isfinite().all(), g.to_sparse().to_dense()
+g.norm(dim=1), g.norm(-math.inf), g.sum(0), g.mean(0), g.max(1)[0], g.isfinite().all(), g.to_sparse().to_dense()
 g * math.nan, g / 0, g ** 0, g * g, g + 1, g + noise, noise + g, g.float().double() * 0, g.add(g, alpha=math.inf)
 g.clamp_(min=0.01)
 g.add_(noise)
@@ -90,6 +97,8 @@ g.data.add_(w.data, alpha=0.1)
 g.copy_(noise)
 g.copy_(torch.tensor(0.5))
 g[ids] = 1
+g[noise > 0] = 0
+g[:, 1] = 0
 g.view(-1)[:40].fill_(0.5)
 g.numpy()[7] = 1
 g.data = noise
@@ -116,6 +125,11 @@ QUICK = """
 w.shape, w.data.shape, w.detach().dtype == w.dtype, w.data.device.type == "cpu", len(w), w.stride(), state["step"]
 torch.zeros_like(w), w.data.new_ones(2), noise.type_as(w), noise.to(w)
 w.data[ids], w.detach()[ids]
+w.data[0] = 0
+w.data[1 - ROWS, :] = noise[0]
+w.data[ids] = noise[0]
+w.detach()[ids.tolist()] *= 0.5
+torch.no_grad()(w.__setitem__)(ids, F.normalize(w[ids]))
 model.to("cpu").double().eval().train(); None
 torch.inference_mode()(table)(ids)
 torch.autograd.grad(table(ids).square().sum(), w)
@@ -166,7 +180,12 @@ state["exp_avg"][ids]
 state["exp_avg_sq"].numpy().copy()
 reloaded(optimizer.state_dict())["state"]
 w.data.mul_(0.9)
-w.data[ids] = 0.5
+w.data[0] = w.data[1]
+w.data[:, 1] = 0.5
+w.data[True] = noise
+w.data[noise[:, 0] > 0] = 0.5
+noise[torch.arange(ROWS)] = w.data; noise
+state["exp_avg"][ids] = 0
 w.data[0].zero_()
 w.data = F.normalize(w.data)
 w.data = noise

@@ -106,10 +106,16 @@ def current(table: AdamTable, backlog: Backlog, ids: NDArray[np.int64]) -> AdamT
     return result
 
 
+def catch_up_some(table: AdamTable, backlog: Backlog, ids: NDArray[np.int64]) -> None:
+    """Do what `AbstractEngine.catch_up_some` does, for checked ids."""
+    for array, rows in zip(table, current(table, backlog, ids), strict=True):
+        array[ids] = rows
+    backlog.last[ids] = backlog.num_steps
+
+
 def catch_up(table: AdamTable, backlog: Backlog) -> None:
     """Do what `AbstractEngine.catch_up` does."""
-    for array, rows in zip(table, current(table, backlog, np.arange(len(table.weight))), strict=True):
-        array[:] = rows
+    catch_up_some(table, backlog, np.arange(len(table.weight)))
     backlog.last[:] = 0
 
 
@@ -123,8 +129,7 @@ def defer(step: AdamStep, table: AdamTable, backlog: Backlog, ids: NDArray[np.in
     plans[now, :_SIZE] = 1, 1, 1, 1.1 * step.eps  # The center lies ahead, because eps grows against a decaying root.
     if not _extend(plans.T, step, table.weight.dtype):
         return False
-    for array, rows in zip(table, current(table, backlog, ids), strict=True):
-        array[ids] = rows
+    catch_up_some(table, backlog, ids)
     step_rows(step, table, ids, gradient)
     backlog.plans[: now + 1] = plans
     backlog.last[ids] = backlog.last[-1] = now + 1

@@ -344,6 +344,10 @@ class AbstractEngine(ABC):
         """Bring all rows and their moments up to date, which empties the backlog."""
 
     @abstractmethod
+    def catch_up_some(self, table: AdamTable, backlog: Backlog, ids: NDArray[np.int64]) -> None:
+        """Bring only the rows of any ids up to date, so that they may be written. The others go on waiting."""
+
+    @abstractmethod
     def current_rows(self, table: AdamTable, backlog: Backlog, ids: NDArray[np.int64], num_threads: int) -> Floats:
         """Return the rows of any ids with the bits that `catch_up` would give them, and write nothing."""
 

@@ -18,6 +18,7 @@ from gradquorum._native import (
     add_keys,
     adopt_openmp,
     catch_up,
+    catch_up_some,
     coo_memory,
     coo_tensors,
     current_rows,
@@ -284,6 +285,9 @@ class NativeEngine(AbstractEngine):
 
     def catch_up(self, table: AdamTable, backlog: Backlog, num_threads: int) -> None:
         catch_up(table, *backlog, num_threads)
+
+    def catch_up_some(self, table: AdamTable, backlog: Backlog, ids: NDArray[np.int64]) -> None:
+        catch_up_some(table, *backlog, ids)
 
     def current_rows(self, table: AdamTable, backlog: Backlog, ids: NDArray[np.int64], num_threads: int) -> Floats:
         return cast("Floats", current_rows(table, *backlog, ids, num_threads))

@@ -297,6 +297,11 @@ class ReferenceEngine(AbstractEngine):
         dense_adam.catch_up(table, backlog)
 
     @keeps_every_number
+    def catch_up_some(self, table: AdamTable, backlog: Backlog, ids: NDArray[np.int64]) -> None:
+        _check_in_table(ids, table.weight)
+        dense_adam.catch_up_some(table, backlog, ids)
+
+    @keeps_every_number
     def current_rows(self, table: AdamTable, backlog: Backlog, ids: NDArray[np.int64], num_threads: int) -> Floats:
         _check_in_table(ids, table.weight)
         return dense_adam.current(table, backlog, ids).weight

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 import math
+import weakref
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
@@ -30,6 +32,11 @@ _SMALLEST_EPS = 1e-20
 """With a smaller eps, the result depends on how numbers underflow. That is left to PyTorch."""
 _SMALL = 1 << 16
 """Parameters with fewer elements go to PyTorch's fused kernel, which takes them all in one call."""
+_LARGE = 1 << 20
+"""From so many elements on, the log names a table that is not sparsified."""
+
+_logger = logging.getLogger("gradquorum")
+_have_stepped: weakref.WeakSet[DenseAdam] = weakref.WeakSet()
 
 
 class DenseAdam(FusedOptimizer):
@@ -47,6 +54,9 @@ class DenseAdam(FusedOptimizer):
         return is_finite and group["eps"] >= _SMALLEST_EPS and all(0 <= beta < 1 for beta in group["betas"])
 
     def _prepare_group(self, group: Group) -> tuple[list[Callable[[], None]], list[Tensor]]:
+        if self not in _have_stepped:
+            _have_stepped.add(self)
+            _log_plain_tables(self.param_groups)
         if not self._covers_options(group):
             return super()._prepare_group(group)
         small, others = [], []
@@ -147,6 +157,23 @@ class DenseAdam(FusedOptimizer):
         if type(parameter) is SparsifiedWeight:
             state = self.state[parameter]
             state.update({name: state[name].clone() for name in MOMENTS if name in state})
+
+
+def _log_plain_tables(groups: Sequence[Group]) -> None:
+    """Name the tables that `sparsify` would help. An optimizer knows a table only by its gradient's rows of zeros."""
+    if not _logger.isEnabledFor(logging.INFO):
+        return
+    for one in (one for group in groups for one in group["params"]):
+        if type(one) is not torch.nn.Parameter or one.ndim != 2 or one.numel() < _LARGE:
+            continue
+        if type(one.grad) is not Tensor or not is_covered(one, []):
+            continue
+        if one.grad.is_sparse or 0 < one.grad.any(1).sum() < len(one) / 4:
+            _logger.info(
+                "a table of %d x %d: steps go over the whole table, because it is not sparsified; call "
+                "gradquorum.torch.sparsify(model), also after replacing its weight",
+                *one.shape,
+            )
 
 
 def _new_moment(parameter: Tensor) -> Tensor:

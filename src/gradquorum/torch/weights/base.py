@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import functools
+import sys
 from collections.abc import Callable, Iterable
 from typing import Any, Self, TypeVar
 
@@ -138,3 +139,11 @@ def _state_of(parameter: Any) -> _State:
     hooks, later_hooks = _compat.gradient_hooks(parameter)
     attributes = {name: value for name, value in vars(parameter).items() if name not in own}
     return attributes, list(hooks.values()), list(later_hooks.values())
+
+
+def users_line() -> str:
+    """Return the file and line of the innermost caller outside this package and PyTorch."""
+    frame = sys._getframe()  # noqa: SLF001
+    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in ("gradquorum", "torch"):
+        frame = frame.f_back
+    return f"{frame.f_code.co_filename}:{frame.f_lineno}"

@@ -15,7 +15,7 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch.bags import merged
 from gradquorum.torch.tensors import COVERED_DTYPES
-from gradquorum.torch.weights.base import READ_MEMORY, find, name_of, replaced
+from gradquorum.torch.weights.base import READ_MEMORY, find, name_of, replaced, users_line
 
 USE_OURS = "step a keyed table with SGD, Adagrad, RowWiseAdagrad or SparseAdam of gradquorum.torch.optim"
 
@@ -47,6 +47,8 @@ class _Content:
     rows: Tensor
     dense: Tensor | None = None
     """All numbers of a `TableGradient`, once something has needed them. It has no rows then."""
+    needed_at: str | None = None
+    """The user's line that has needed them, for the log."""
 
 
 class RowGradient(Tensor):
@@ -195,6 +197,7 @@ class TableGradient(RowGradient):
             if content.dense is None:
                 content.dense = self.rows.new_zeros(self.shape).index_copy_(0, torch.from_numpy(self.ids), self.rows)
                 content.ids, content.rows = self.ids[:0], self.rows[:0].clone()
+                content.needed_at = users_line()
             return content.dense.detach()
 
     @property
@@ -210,6 +213,16 @@ class TableGradient(RowGradient):
         dense = data.dense() if type(data) is TableGradient else data.detach()
         self.content = _Content(self.ids[:0], dense.new_empty((0, *dense.shape[1:])), dense)
         self.expose_memory()
+
+    def __setitem__(self, index: Any, value: Any) -> None:
+        """Stay a gradient of rows if some are set to zero, which is how programs freeze a part of a table."""
+        picks_rows = type(index) in (int, slice) or (type(index) is Tensor and index.ndim == 1)
+        if has_rows(self) and picks_rows and type(value) in (int, float) and value == 0:
+            is_picked = torch.from_numpy(np.zeros(len(self), bool))
+            is_picked[index] = True
+            self.rows[is_picked[self.ids]] = 0
+        else:
+            super().__setitem__(index, value)
 
     def expose_memory(self) -> None:
         """Become dense also for the code of PyTorch that takes a tensor's storage without asking its class."""
@@ -244,6 +257,8 @@ class TableGradient(RowGradient):
             if has_rows(grad) and _is_dense_like(total, grad):
                 add = total.index_add if name == "add" else total.index_add_
                 return add(0, torch.from_numpy(grad.ids), grad.rows)
+        if name in _STATISTICS and not kwargs and len(args) == 1 and has_rows(args[0]):
+            return _STATISTICS[name](args[0])
         if name == "_amp_foreach_non_finite_check_and_unscale_" and args[2].isfinite():
             return operator(*replaced(cls, lambda one: one.rows if has_rows(one) else one.dense(), args))
         if name in _ONE_BY_ONE and not kwargs and not any(isinstance(one, list) for one in args[1:]):
@@ -265,6 +280,17 @@ _ONE_BY_ONE: dict[str, Callable[..., Tensor]] = {
     **{f"_foreach_{name}": getattr(Tensor, name) for name in ("mul_", "div_", "zero_", "clamp_min_", "clamp_max_")},
 }
 """What clipping and `zero_grad` call with ``foreach=True``, and the same for one tensor."""
+_STATISTICS: dict[str, Callable[[TableGradient], Tensor]] = {
+    "mean": lambda grad: grad.rows.sum() / grad.numel(),
+    "max": lambda grad: _each_number(grad).max(),
+    "min": lambda grad: _each_number(grad).min(),
+}
+"""What programs log of a gradient. The rows of zeros count in these."""
+
+
+def _each_number(grad: TableGradient) -> Tensor:
+    """Return the numbers of a gradient's rows, and one zero if there are other rows."""
+    return torch.cat([grad.rows.ravel(), grad.rows.new_zeros(int(len(grad.ids) < len(grad)))])
 
 
 def _is_dense_like(thing: object, grad: Tensor) -> bool:

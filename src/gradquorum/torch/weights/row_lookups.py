@@ -48,9 +48,18 @@ def _is_plain(thing: object, *dtypes: torch.dtype) -> bool:
     return thing.dtype in dtypes and thing.is_cpu and thing.layout is torch.strided and not thing.is_nested
 
 
-def _are_covered(weight: Tensor, padding_idx: int | None, max_norm: float | None, scale_grad_by_freq: bool) -> bool:
-    is_valid = padding_idx is None or -weight.shape[0] <= padding_idx < weight.shape[0]
-    return is_valid and max_norm is None and not scale_grad_by_freq
+def _are_covered(weight: Any, padding_idx: int | None, scale_grad_by_freq: bool) -> bool:
+    if scale_grad_by_freq:
+        weight.waiting.note_whole_use("scale_grad_by_freq")
+        return False
+    return padding_idx is None or bool(-weight.shape[0] <= padding_idx < weight.shape[0])
+
+
+def _limit_norms(weight: Any, ids: NDArray[np.int64], max_norm: float | None, norm_type: float) -> None:
+    """Shorten the rows that are too long, in place, as a lookup with `max_norm` does first."""
+    if max_norm is not None:
+        weight.waiting.use_rows(weight, ids.ravel())
+        torch.embedding_renorm_(weight.memory(), torch.from_numpy(ids), max_norm, norm_type)
 
 
 def _embedding(
@@ -63,8 +72,9 @@ def _embedding(
     sparse: bool,
 ) -> Tensor | None:
     ids = _ids_for(weight, input)
-    if ids is None or not _are_covered(weight, padding_idx, max_norm, scale_grad_by_freq):
+    if ids is None or not _are_covered(weight, padding_idx, scale_grad_by_freq):
         return None
+    _limit_norms(weight, ids, max_norm, norm_type)
     return _Lookup(ids, padding_idx, sparse).of(weight)
 
 
@@ -82,7 +92,7 @@ def _embedding_bag(
     padding_idx: int | None,
 ) -> Tensor | None:
     ids, factors = _ids_for(weight, input), per_sample_weights
-    if ids is None or not _are_covered(weight, padding_idx, max_norm, scale_grad_by_freq):
+    if ids is None or not _are_covered(weight, padding_idx, scale_grad_by_freq):
         return None
     if mode not in ("sum", "mean", "max") or (mode == "max" and sparse) or (ids.ndim == 2 and not ids.size):
         return None
@@ -99,20 +109,33 @@ def _embedding_bag(
     if padding_idx is not None:
         padding_idx %= weight.shape[0]
     groups = get_engine().group_ids(ids.ravel())
+    _limit_norms(weight, groups.distinct, max_norm, norm_type)
     rows = _Lookup(groups.distinct, padding_idx, sparse, is_merged=True).of(weight)
     return pool_rows(rows, groups, bounds, factors, mode, padding_idx)
 
 
 def _getitem(weight: Tensor, index: object) -> Tensor | None:
-    if type(index) is tuple and len(index) == 2 and _is_everything(index[1]):
-        index = index[0]
-    is_array = type(index) is np.ndarray and index.dtype in (np.int64, np.int32)
-    if is_array or (type(index) is list and all(type(one) is int for one in index)):
-        index = torch.tensor(index, device="cpu")
-    ids = _ids_for(weight, index, wraps=True)
+    ids = _indexed_ids(weight, index)
     if ids is None or not ids.ndim:  # A single id gives a view.
         return None
     return _Lookup(ids).of(weight)
+
+
+def written_ids(weight: Tensor, index: object, value: object) -> NDArray[np.int64] | None:
+    """Return the rows that ``weight[index] = value`` writes, or None if it may use others too."""
+    if type(value) not in (int, float, Tensor):
+        return None
+    ids = _indexed_ids(weight, index)
+    return None if ids is None else ids.ravel()
+
+
+def _indexed_ids(weight: Tensor, index: object) -> NDArray[np.int64] | None:
+    if type(index) is tuple and len(index) == 2 and _is_everything(index[1]):
+        index = index[0]
+    is_array = type(index) is np.ndarray and index.dtype in (np.int64, np.int32)
+    if is_array or type(index) is int or (type(index) is list and all(type(one) is int for one in index)):
+        index = torch.tensor(index, device="cpu")
+    return _ids_for(weight, index, wraps=True)
 
 
 def _is_everything(index: object) -> bool:

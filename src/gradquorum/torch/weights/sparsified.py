@@ -2,26 +2,28 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 import weakref
 from collections.abc import Sequence
-from typing import Any, Protocol, Self
+from typing import Protocol, Self
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, Floats
 from gradquorum.torch import _compat
 from gradquorum.torch.weights.base import MemberWeight
+from gradquorum.torch.weights.gradients import TableGradient, has_rows
 from gradquorum.torch.weights.waiting import Alias, WaitingRows, Watched, start_watching
 
 MOMENTS = "exp_avg", "exp_avg_sq"
 """The names of Adam's moments in an optimizer's state."""
 _MOST_TOUCHED = 0.25
 """If a step touches a larger share of the rows, one pass over all of them is quicker."""
-_DATA: Any = Tensor.data
 
 _logger = logging.getLogger("gradquorum")
 
@@ -39,6 +41,7 @@ class SparsifiedWeight(Watched, torch.nn.Parameter):
     def __new__(cls, data: Tensor, requires_grad: bool = True) -> Self:
         """Make one on a tensor's memory, like `torch.nn.Parameter`."""
         start_watching()
+        _watch_pytorchs_adam()
         self = _compat.make_subclass(cls, data, requires_grad)
         self.waiting = WaitingRows()
         self.policy = WaitingPolicy()
@@ -76,7 +79,7 @@ class WaitingPolicy:
         self.sharing: Sharing | None = None
         self._moments: list[weakref.ref[Tensor]] = []
         self._num_steps = self._num_slow_steps = 0
-        self._has_logged = False
+        self._has_logged = self._has_warned = False
 
     def is_waiting_for(self, weight: SparsifiedWeight, state: dict[str, Tensor]) -> bool:
         """Tell whether rows are waiting with the very moments that an optimizer's state has now."""
@@ -115,11 +118,12 @@ class WaitingPolicy:
         if weight.waiting.whole_use is not None:
             return f"all of it is used by {weight.waiting.whole_use}"
         if ids is None:
-            return "its gradient is dense"
+            line = weight.grad.content.needed_at if type(weight.grad) is TableGradient else None
+            return f"all of its gradient is used at {line}" if line else "its gradient is dense"
         if len(ids) > _MOST_TOUCHED * weight.shape[0]:
             return f"a step touches {len(ids)} of its {weight.shape[0]} rows"
         if _compat.num_users(weight) > 1 + (weight.waiting.table is not None):
-            return "something else holds its memory, such as a state_dict, a view or an array that is kept"
+            return "something else holds its memory, such as a state_dict, a view, an array or an autograd graph"
         return None
 
     def _begin(self, weight: SparsifiedWeight, state: dict[str, Tensor]) -> str | None:
@@ -150,6 +154,28 @@ class WaitingPolicy:
             return
         self._has_logged = True
         _logger.info("%s: steps go over the whole table, because %s", self.name, reason)
+
+    def warn_of_pytorchs(self, name: str) -> None:
+        """Say once that PyTorch's optimizer of this name steps the table."""
+        if not self._has_warned:
+            self._has_warned = True
+            _logger.warning(
+                "%s: sparsify gains nothing with torch.optim.%s; take gradquorum.torch.optim.%s", self.name, name, name
+            )
+
+
+@functools.cache
+def _watch_pytorchs_adam() -> None:
+    register_optimizer_step_pre_hook(_check_optimizer)
+
+
+def _check_optimizer(optimizer: torch.optim.Optimizer, *_: object) -> None:
+    """Warn a program that calls `sparsify`, but has not changed the import."""
+    if not torch.compiler.is_compiling() and type(optimizer) in (torch.optim.Adam, torch.optim.AdamW):
+        for group in optimizer.param_groups:
+            for one in group["params"]:
+                if type(one) is SparsifiedWeight and has_rows(one.grad):
+                    one.policy.warn_of_pytorchs(type(optimizer).__name__)
 
 
 def settle(state: dict[str, Tensor]) -> None:

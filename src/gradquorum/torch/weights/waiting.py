@@ -17,9 +17,9 @@ from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, Floats
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.torch import _compat
-from gradquorum.torch.weights.base import NEED_NO_NUMBERS, READ_MEMORY, find, name_of, replaced
+from gradquorum.torch.weights.base import NEED_NO_NUMBERS, READ_MEMORY, find, name_of, replaced, users_line
 from gradquorum.torch.weights.gradients import TableGradient
-from gradquorum.torch.weights.row_lookups import LOOKUPS
+from gradquorum.torch.weights.row_lookups import LOOKUPS, written_ids
 
 _ROWS_PER_STEP = 64
 """A backlog holds one step for so many rows. The pass that empties it then costs each step as much as these rows."""
@@ -100,22 +100,32 @@ class WaitingRows:
         self.note_whole_use(what)
         self.end()
 
+    def use_rows(self, tensor: Watched, ids: NDArray[np.int64]) -> None:
+        """Give some rows of a tensor their current values, for a write to only those."""
+        with self._lock:
+            table, backlog = self.table, self.backlog
+            if table is None or backlog is None:
+                return
+            if _is_weight_of(table, tensor):
+                get_engine().catch_up_some(table, backlog, ids)
+            else:
+                self.use_whole(tensor, "a write to the optimizer's state")
+
     def note_whole_use(self, what: str) -> None:
         """Keep the rows from waiting in the next step."""
         if self.whole_use is None:
-            self.whole_use = f"{what} at {_users_line()}"
+            self.whole_use = f"{what} at {users_line()}"
 
 
-def _users_line() -> str:
-    frame = sys._getframe()  # noqa: SLF001
-    while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in ("gradquorum", "torch"):
-        frame = frame.f_back
-    return f"{frame.f_code.co_filename}:{frame.f_lineno}"
+def _is_weight_of(table: AdamTable, tensor: Watched) -> bool:
+    memory = tensor.memory()
+    return (memory.data_ptr(), memory.shape) == (table.weight.ctypes.data, table.weight.shape)
 
 
 class Watched(Tensor):
-    """Base of the tensors in whose memory rows may be behind. A lookup computes its rows; any other use updates all.
+    """Base of the tensors in whose memory rows may be behind.
 
+    A lookup computes its rows, an assignment to rows updates those, and any other use updates all.
     `__torch_function__` sees lookups before autograd does, and the methods that read memory directly.
     `__torch_dispatch__` sees the readers that pass it by, such as `torch.tensor` and TorchScript.
 
@@ -169,6 +179,10 @@ class Watched(Tensor):
                     result = look_up(*args, **kwargs)
                     if result is not None:
                         return result
+            if name == "__setitem__" and (ids := written_ids(*args)) is not None:
+                args[0].waiting.use_rows(args[0], ids)
+                with _compat.undispatched():
+                    return function(*args)
             if name in ("data", "detach") and args:
                 return _alias(function, args[0])
             if name == "data=" and args[0] is args[1]:  # This is how `Module.to` ends if it changes nothing.
@@ -232,8 +246,8 @@ class Alias(Watched):
 
     def read_rows(self, ids: NDArray[np.int64]) -> Floats:
         """Return copies of the current rows. Only those of the weight, as it is now, can be computed on their own."""
-        table, memory = self.waiting.table, self.memory()
-        if table and (memory.data_ptr(), memory.shape) != (table.weight.ctypes.data, table.weight.shape):
+        table = self.waiting.table
+        if table and not _is_weight_of(table, self):
             self.waiting.use_whole(self, "a lookup in the optimizer's state")
         return super().read_rows(ids)
 

@@ -43,6 +43,10 @@ def loss_of(model, batch):
         loss = loss * data[:60].std()
     elif use == "write":
         data.mul_(2)
+    elif use == "write rows":
+        data[ids] = 1
+    elif use == "max_norm":
+        nn.functional.embedding(ids, table.weight, max_norm=0.1)
     return loss, (os.getpid(), data if use == "output" else None)
 
 
@@ -94,8 +98,9 @@ def test_rows_wait_before_and_after_a_pool_and_a_write_to_a_workers_copy_is_refu
     alone(model, optimizer)
     with gqt.WorkerPool(model, 0, batches_per_step=2) as pool:
         assert train(pool, model, optimizer) == WAITS
-        with pytest.raises(gq.InvalidArgumentError, match=r"0\.weight.*only reads"):
-            list(pool.backward(loss_of, [(torch.arange(6), "write")]))
+        for use in "write", "write rows", "max_norm":
+            with pytest.raises(gq.InvalidArgumentError, match=r"0\.weight.*only reads"):
+                list(pool.backward(loss_of, [(torch.arange(6), use)]))
     alone(model, optimizer)
     assert is_waiting(model[0].weight)
     torch.testing.assert_close(model.state_dict(), plain[0].state_dict())

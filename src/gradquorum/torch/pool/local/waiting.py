@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from gradquorum.core.engine.dense_adam import AdamTable, Backlog
@@ -121,6 +122,9 @@ class ChiefsRows(WaitingRows):
                     self._copy = torch.from_numpy(self._read_all())
             self._on_copy.append((tensor, tensor.memory()))
             _rebind(tensor, self._copy)
+
+    def use_rows(self, tensor: Watched, ids: NDArray[np.int64]) -> None:
+        self.use_whole(tensor, "a write")  # The write goes to the copy, where it is found and refused.
 
     def _read_all(self) -> Any:
         assert self.table is not None
