@@ -136,7 +136,7 @@ torch.autograd.grad(table(ids).square().sum(), w)
 group["lr"] = 0.05 * chance
 group["lr"] = 0.0
 group["lr"] = torch.tensor(0.01, dtype=torch.float64)
-group["betas"] = (chance, 0.999)
+group["betas"] = (0.99 * chance, 0.999)
 group["eps"] = 10 ** (-3 - 5 * chance)
 group["weight_decay"] = chance
 group["maximize"] = chance > 0.5

@@ -40,6 +40,15 @@ def test_nobody_sees_a_row_that_is_behind(both, line):
     both.finish()
 
 
+def test_beta1_that_jumps_close_to_one_gives_the_same_huge_steps(both):
+    """Random programs leave this out: on such large weights, their losses would magnify the rounding."""
+    both.do('group["betas"] = (0.99999, 0.999)')
+    for _ in range(20):
+        both.step("table(ids) / 1000")
+    assert both.is_waiting
+    both.finish()
+
+
 def test_random_programs_see_no_difference(repeats):
     waited = []
     for seed in range(repeats(400)):
