@@ -78,15 +78,17 @@ class Segment:
         """Turn it into ordinary memory at the same addresses, a piece at a time. No other process may need it."""
         with _lock:
             if self in _shared and self._extents:
-                private = pages.Replacement(self.memory)
-                for piece in self._pieces():
-                    private.copy(piece)
-                    private.install(piece.stop)
-                    if self._file is not None:
-                        pages.punch_hole(self.handle.descriptor, piece.start, piece.stop - piece.start)
-                private.install(len(self.memory))
+                self._move_to(pages.Replacement(self.memory))
             _shared.discard(self)
         self.close_file()
+
+    def _move_to(self, private: pages.Replacement) -> None:
+        for piece in self._pieces():
+            private.copy(piece)
+            private.install(piece.stop)
+            if self._file is not None:
+                pages.punch_hole(self.handle.descriptor, piece.start, piece.stop - piece.start)
+        private.install(len(self.memory))
 
     def _pieces(self) -> Iterator[slice]:
         for offset, size in self._extents.copy().items():
