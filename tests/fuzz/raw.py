@@ -67,6 +67,15 @@ class Made:
         return values.dtype == self.wire and values.dtype.isnative
 
 
+def on_table(function, *arguments):
+    """Call a kernel of tables. These alone may raise IndexError, and only for the reasons that they document."""
+    try:
+        return [function(*arguments)]
+    except IndexError as error:
+        check(str(error) in INDEX_ERRORS, "a foreign IndexError", error)
+        raise ValueError from error
+
+
 def spoil(rng, arguments):
     """Replace an argument by anything, leave one out or add one."""
     match rng.integers(8):
@@ -275,7 +284,7 @@ def bags(fuzz, rng):
     arguments = [table, ids, bounds, None if one_in(rng, 2) else numbers(rng, np.dtype(dtype), (count,)), 2]
     got, error = fuzz.inside(_native.sum_bags, *arguments)
     check(error is None and same_bits(got, REFERENCE.sum_bags(*arguments)), "sum_bags", got, error)
-    fuzz.inside(_native.sum_bags, *spoil(rng, arguments))
+    fuzz.inside(on_table, _native.sum_bags, *spoil(rng, arguments))
 
     ids = ids * pick(rng, [1, -1, 2**40 + 1, 2**63 - 1])
     got, error = fuzz.inside(_native.group_ids, ids)
@@ -300,8 +309,8 @@ def dense_adam(fuzz, rng):
     check(all(map(same_bits, got, want)), "catch_up: got, want", got, want)
 
     ours.last[:] = rng.integers(-2, 6, len(ours.last))
-    fuzz.inside(_native.catch_up_some, got, *ours, *spoil(rng, [ids]))
-    fuzz.inside(_native.current_rows, *spoil(rng, [got, *ours, ids, 2]))
-    fuzz.inside(_native.defer_adam, step, got, *ours, *spoil(rng, [ids, values, 2]))
-    fuzz.inside(_native.step_adam, *spoil(rng, [step, got, ids, values, 2]))
+    fuzz.inside(on_table, _native.catch_up_some, got, *ours, *spoil(rng, [ids]))
+    fuzz.inside(on_table, _native.current_rows, *spoil(rng, [got, *ours, ids, 2]))
+    fuzz.inside(on_table, _native.defer_adam, step, got, *ours, *spoil(rng, [ids, values, 2]))
+    fuzz.inside(on_table, _native.step_adam, *spoil(rng, [step, got, ids, values, 2]))
     fuzz.inside(_native.catch_up, got, *ours, 2)

@@ -10,7 +10,7 @@ import numpy as np
 from gradquorum import _native
 from tests.fuzz.boundary import check
 from tests.fuzz.hostile import ANYTHING, anything, one_in, pick
-from tests.fuzz.raw import INDEX_ERRORS, Made, spoil
+from tests.fuzz.raw import Made, on_table, spoil
 
 
 def _bare(made):
@@ -20,17 +20,8 @@ def _bare(made):
         return made.__new__(made)
 
 
-def _on_table(function, *arguments):
-    """Call a kernel of tables. These alone may raise IndexError, and only for the reasons that they document."""
-    try:
-        return [function(*arguments)]
-    except IndexError as error:
-        check(str(error) in INDEX_ERRORS, "a foreign IndexError", error)
-        raise ValueError from error
-
-
 _gather_rows, _update_rows, _add_keys, _draw_uniform = (
-    functools.partial(_on_table, one)
+    functools.partial(on_table, one)
     for one in (_native.gather_rows, _native.update_rows, _native.add_keys, _native.draw_uniform)
 )
 
