@@ -9,11 +9,12 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.errors import InvalidArgumentError, UnavailableError
 from gradquorum.pool.crew import AbstractCrew, Events
 from gradquorum.pool.pickling import decode, encode
 from gradquorum.pool.worker import Parcel, Request, Worker
-from gradquorum.targets.ray.cluster import connected_ray, connection, shut_down_error
+from gradquorum.targets.ray.cluster import connected_ray, connection
+from gradquorum.targets.ray.shutdown import while_connected
 
 _SMALL_BYTES = 100_000
 """A larger parcel goes into Ray's object store, which sends it to each node once. So does any larger argument."""
@@ -63,7 +64,7 @@ class ActorCrew(AbstractCrew):
 
     def __init__(self, options: Mapping[str, Any], environment: Mapping[str, str] | None = None) -> None:
         self._ray = connected_ray()
-        self._connection = connection(self._ray)
+        self._connection = connection()
         options = {**options, "max_restarts": 0}
         if environment:
             runtime = dict(options.get("runtime_env") or {})
@@ -76,24 +77,19 @@ class ActorCrew(AbstractCrew):
         self._calls: dict[Any, int] = {}
         self._endings: dict[int, str] = {}
 
-    def _check(self) -> None:
-        """Raise unless Ray is still connected: its functions would start another cluster."""
-        if not self._ray.is_initialized():
-            raise shut_down_error()
-
+    @while_connected
     def start(self, worker: int) -> None:
-        self._check()
         self._actors[worker] = self._class.remote()
 
     def stop(self, worker: int) -> str:
         self._calls = {call: one for call, one in self._calls.items() if one != worker}
-        if worker in self._actors and connection(self._ray) == self._connection:
-            with contextlib.suppress(self._ray.exceptions.RayError):
-                self._ray.kill(self._actors.pop(worker))
+        if worker in self._actors and connection() == self._connection:
+            with contextlib.suppress(self._ray.exceptions.RayError, UnavailableError):
+                while_connected(self._ray.kill)(self._actors.pop(worker))
         return self._endings.pop(worker, "stopped")
 
+    @while_connected
     def send(self, worker: int, request: Request) -> None:
-        self._check()
         head = encode((request.task, request.further, request.program, request.job is not None, list(request.parcels)))
         size = _SMALL_BYTES if len(head) <= _MAX_PIECES * _SMALL_BYTES else len(head)
         pieces = [head[start : start + size] for start in range(0, len(head), size)]
@@ -105,8 +101,8 @@ class ActorCrew(AbstractCrew):
             parcel.reference = self._ray.put(parcel.content)
         return parcel.content if parcel.reference is None else parcel.reference
 
+    @while_connected
     def receive(self, timeout: float) -> Events:
-        self._check()
         if not self._calls:
             time.sleep(timeout)
             return []

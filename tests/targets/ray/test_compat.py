@@ -28,8 +28,9 @@ def ray(monkeypatch):
         ("ray._raylet.IMPLICIT_RESOURCE_PREFIX", lambda: cluster.placed("SPREAD", {"a": 1})["resources"], {"a": 1}),
         ("ray._private.state.actors", lambda: _compat.may_be_running(object()), True),
         ("ray._private.worker.global_worker.function_actor_manager.lock", _compat.held_unpickling_lock, None),
+        ("ray._private.worker.disconnect", lambda: _compat.wrap_disconnect(print), None),
     ],
-    ids=["resource", "state", "lock"],
+    ids=["resource", "state", "lock", "disconnect"],
 )
 def test_missing_name_that_we_can_do_without_is_logged_once(ray, monkeypatch, caplog, name, use, expected):
     with monkeypatch.context() as patch:

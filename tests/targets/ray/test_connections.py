@@ -9,6 +9,7 @@ import pytest
 import gradquorum as gq
 import gradquorum.ray as gqr
 from gradquorum.targets.ray.cluster import was_restarted
+from gradquorum.targets.ray.local_cluster import confined
 from tests.support import Call, cut_off
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
@@ -60,6 +61,52 @@ def test_shutdown_ends_what_is_pending_and_the_next_cluster_has_rounds_of_its_ow
         "0",
         "the connection to Ray that this handle was made over has ended; make a new handle",
     ], run.stderr
+
+
+BUSY_THREADS = """
+import sys
+import threading
+import time
+import ray
+import gradquorum as gq
+
+def call_slowly(acc):
+    sys.setprofile(lambda *_: time.sleep(0.0002))  # So the shutdown meets this thread within Ray.
+    try:
+        while True:
+            acc.num_accumulated()
+    except Exception as error:
+        errors.append(type(error).__name__)
+
+def drop_slowly(references):
+    while references:
+        references.pop()
+        time.sleep(0.001)
+
+address, namespace, name = sys.argv[1:]
+for _ in range(3):
+    ray.init(address, namespace=namespace, log_to_driver=False)
+    acc = gq.SparseConditionalAccumulator("float64", (100, 1), name, target="ray")
+    errors = []
+    threads = [threading.Thread(target=call_slowly, args=[acc]) for _ in range(3)]
+    threads.append(threading.Thread(target=drop_slowly, args=[[ray.put(i) for i in range(600)]]))
+    for thread in threads:
+        thread.start()
+    time.sleep(0.2)
+    ray.shutdown()
+    for thread in threads:
+        thread.join()
+    print(*errors, ray.is_initialized())
+"""
+
+
+def test_process_survives_a_shutdown_while_its_threads_make_calls_and_drop_references(ray_cluster, name):
+    context = ray_cluster.get_runtime_context()
+    command = [sys.executable, "-c", BUSY_THREADS, context.gcs_address, context.namespace, name]
+    with gq.SparseConditionalAccumulator("float64", (100, 1), name, target="ray"), confined():
+        run = subprocess.run(command, capture_output=True, text=True, timeout=240, check=False)
+    assert run.stdout.splitlines() == ["UnavailableError UnavailableError UnavailableError False"] * 3, run.stderr
+    assert run.returncode == 0, run.stderr
 
 
 def test_ctrl_c_at_any_moment_of_a_call_leaves_the_connection_as_it_was(ray_cluster):

@@ -44,13 +44,14 @@ def client(ray):
 def test_lookup_after_a_shutdown_does_not_start_ray(ray):
     with pytest.raises(gq.UnavailableError, match="shut down"):
         session.find_coordinator("emb")
-    assert cluster.connection(ray) is None
+    assert cluster.connection() is None
 
 
 def test_waits_after_a_shutdown_do_not_start_ray(ray, client):
-    for wait in (lambda: client.wait(None), lambda: client._has_keepalive_ended):
-        with pytest.raises(ray.exceptions.RaySystemError, match="has not been started"):
-            wait()
+    with pytest.raises(ray.exceptions.RaySystemError, match="has not been started"):
+        client.wait(None)
+    with pytest.raises(gq.UnavailableError, match="shut down"):
+        _ = client._has_keepalive_ended
 
 
 def test_calls_after_a_shutdown_do_not_start_ray(client):

@@ -10,11 +10,13 @@ import contextlib
 import logging
 import pkgutil
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
 _logger = logging.getLogger("gradquorum")
 _warned: set[str] = set()
+_UNSAFE_SHUTDOWN = "ray.shutdown may end the process while calls are pending"
 
 
 def _missing(name: str, needed_by: str) -> ImportError:
@@ -85,6 +87,41 @@ def held_unpickling_lock() -> Any:
     if hasattr(lock, "_is_owned") and lock._is_owned():
         return lock
     return None
+
+
+def wrap_disconnect(wrapper: Callable[[Callable[[], None]], None]) -> None:
+    """Have `wrapper` run the first step of each `ray.shutdown`. Ray has no hook for that."""
+    disconnect = _optional("ray._private.worker:disconnect", _UNSAFE_SHUTDOWN)
+    if disconnect is None:
+        return
+
+    def wrapped(*arguments: object, **options: object) -> None:
+        wrapper(lambda: disconnect(*arguments, **options))
+
+    vars(sys.modules["ray._private.worker"])["disconnect"] = wrapped
+
+
+def hide_core_worker() -> None:
+    """Give other threads the `AttributeError` now that they will get once this one has shut the driver down."""
+    import ray
+
+    worker = _optional("ray._private.worker:global_worker", _UNSAFE_SHUTDOWN)
+    if hasattr(worker, "core_worker") and worker.mode == ray.SCRIPT_MODE:
+        worker.core_worker = _Hidden(worker.core_worker)
+
+
+class _Hidden:
+    """Shows the core worker only to this thread, and to Ray's native ones, which Ray itself stops in time."""
+
+    def __init__(self, core_worker: object) -> None:
+        self._core_worker = core_worker
+        self._owner = threading.current_thread()
+
+    def __getattr__(self, name: str) -> object:
+        thread = threading.current_thread()
+        if thread is self._owner or isinstance(thread, threading._DummyThread):
+            return getattr(self._core_worker, name)
+        raise AttributeError(f"{name}: Ray is being shut down")
 
 
 @contextlib.contextmanager

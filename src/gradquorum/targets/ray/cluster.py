@@ -8,6 +8,7 @@ from typing import Any
 
 from gradquorum.core.errors import GradQuorumError, UnavailableError
 from gradquorum.targets.ray._compat import implicit_resources, without_init
+from gradquorum.targets.ray.shutdown import guard_shutdown, while_connected
 
 PREFIX = "gradquorum:"
 """Of the names and the namespaces of our actors."""
@@ -51,6 +52,7 @@ def connected_ray() -> Any:
             ray.init()
         except (ConnectionError, RuntimeError) as error:
             raise UnavailableError(f"target='ray': there is no Ray cluster: {error}") from error
+    guard_shutdown()
     return ray
 
 
@@ -61,20 +63,18 @@ def runtime_context() -> Any:
     return without_init(ray.get_runtime_context)()
 
 
-def connection(ray: Any) -> tuple[str, str] | None:
+def connection() -> tuple[str, str] | None:
     """Return an id of this process's connection to Ray, if any. The job id alone repeats from cluster to cluster."""
-    if not ray.is_initialized():
-        return None
     try:
-        context = runtime_context()
-        return context.get_job_id(), context.get_node_id()
-    except (AssertionError, AttributeError, ray.exceptions.RaySystemError):  # it is being shut down
+        return _job_and_node()
+    except UnavailableError:
         return None
 
 
-def shut_down_error() -> UnavailableError:
-    """Return the error of a call during which Ray was shut down."""
-    return UnavailableError("Ray was shut down during a call", outcome_known=False)
+@while_connected
+def _job_and_node() -> tuple[str, str]:
+    context = runtime_context()
+    return context.get_job_id(), context.get_node_id()
 
 
 def was_restarted() -> bool:
@@ -98,6 +98,7 @@ def shard_name(shared_name: str, index: int, coordinator_id: str | None) -> str:
     return f"{shared_name}:shard:{index}:{coordinator_id}"
 
 
+@while_connected
 def find_actor(name: str) -> Any:
     """Return our actor of that name; None if there is none, or it is dead and will not be restarted.
 
@@ -112,5 +113,3 @@ def find_actor(name: str) -> Any:
         raise UnavailableError(f"the head node of the Ray cluster does not answer: {error}") from error
     except ValueError:
         return None
-    except (AttributeError, ray.exceptions.RaySystemError) as error:
-        raise shut_down_error() from error

@@ -12,8 +12,9 @@ from typing import Any, Protocol, TypeVar, TypeVarTuple, cast
 from gradquorum.core.errors import ClosedError, GradQuorumError, ResourceExhaustedError, UnavailableError
 from gradquorum.core.system.clock import monotonic
 from gradquorum.targets.ray._compat import without_init
-from gradquorum.targets.ray.cluster import connection, runtime_context, shut_down_error
+from gradquorum.targets.ray.cluster import connection, runtime_context
 from gradquorum.targets.ray.protocol.messages import Failure
+from gradquorum.targets.ray.shutdown import shut_down_error, while_connected
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -36,7 +37,7 @@ class Caller:
 
         self._pid = os.getpid()
         self._ray: Any = ray
-        self._connection = connection(self._ray)
+        self._connection = connection()
         self._is_in_task = runtime_context().worker.mode == ray.WORKER_MODE
 
     @property
@@ -46,7 +47,7 @@ class Caller:
 
     @property
     def _is_connected(self) -> bool:
-        return self._ray.is_initialized() and connection(self._ray) == self._connection
+        return self._connection is not None and connection() == self._connection
 
     def check(self) -> None:
         """Raise unless calls can succeed."""
@@ -55,13 +56,12 @@ class Caller:
         if not self._is_connected:
             raise UnavailableError("the connection to Ray that this handle was made over has ended; make a new handle")
 
+    @while_connected
     def submit(self, method: Callable[[*Ts], Awaitable[T]], *arguments: *Ts) -> Call[T]:
-        """Start a call to an actor. After a shutdown, `method.remote` itself would start a new cluster.
+        """Start a call to an actor.
 
         The handle of an actor is typed as its class, so that arguments and answer are checked.
         """
-        if not self._ray.is_initialized():
-            raise shut_down_error()
         return cast("Call[T]", cast(Any, method).remote(*arguments))
 
     def get(self, call: Call[T], timeout: float | None = None) -> T:
@@ -102,7 +102,7 @@ class Caller:
         while self._is_connected:
             try:
                 timeout = min(max(until - monotonic(), 0.0), _POLL_SECONDS)
-                return cast(T, without_init(self._ray.get)(call, timeout=timeout))
+                return cast(T, while_connected(self._ray.get)(call, timeout=timeout))
             except self._ray.exceptions.GetTimeoutError:
                 if monotonic() >= until:
                     raise
@@ -124,9 +124,7 @@ def raise_unless_lost(error: BaseException | None, shared_name: str) -> None:
         raise GradQuorumError(f"an actor of the round {shared_name!r} failed: {error.cause!r}") from error
 
 
+@while_connected
 def future_of(call: Call[T]) -> concurrent.futures.Future[T]:
     """Return the future of a call's answer."""
-    try:
-        return call.future()
-    except AttributeError as error:  # raised inside Ray after its shutdown
-        raise shut_down_error() from error
+    return call.future()

@@ -20,18 +20,12 @@ from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.system.clock import Deadline, monotonic
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.system.threads import Daemon, KeyLocks
-from gradquorum.targets.ray._compat import actor_id, without_init
+from gradquorum.targets.ray._compat import actor_id
 from gradquorum.targets.ray.client.calls import Caller, future_of, raise_unless_lost
 from gradquorum.targets.ray.client.in_flight import InFlight
-from gradquorum.targets.ray.cluster import (
-    ACTOR_OPTIONS,
-    actor_name,
-    find_actor,
-    placed,
-    runtime_context,
-    shut_down_error,
-)
+from gradquorum.targets.ray.cluster import ACTOR_OPTIONS, actor_name, find_actor, placed, runtime_context
 from gradquorum.targets.ray.protocol.messages import Abandoned, Opened, Published, Resumed, Stamp, Void
+from gradquorum.targets.ray.shutdown import while_connected
 
 if TYPE_CHECKING:
     from gradquorum.targets.ray.coordinator.actor import Coordinator
@@ -91,6 +85,7 @@ def find_coordinator(shared_name: str) -> Any:
     return find_actor(shared_name)
 
 
+@while_connected
 def make_coordinator(shared_name: str, spec: RoundSpec, target: Any) -> Any:
     """Return the coordinator of that name, creating it if necessary. It creates its own shards."""
     import ray
@@ -99,8 +94,6 @@ def make_coordinator(shared_name: str, spec: RoundSpec, target: Any) -> Any:
     from gradquorum.targets.ray.coordinator.actor import Coordinator  # most processes only attach
 
     actor_class: Any = ray.remote(Coordinator)
-    if not ray.is_initialized():
-        raise shut_down_error()
     # Beside its maker, so that it does not die with the node of a worker. Soft, so that it can be restarted elsewhere.
     here = NodeAffinitySchedulingStrategy(runtime_context().get_node_id(), soft=True)
     options = {**actor_name(shared_name), **ACTOR_OPTIONS, **placed(here, {})}
@@ -401,7 +394,7 @@ class Client(Caller):
 
     @property
     def _has_keepalive_ended(self) -> bool:
-        return bool(without_init(self._ray.wait)([self._keepalive], timeout=0)[0])
+        return bool(while_connected(self._ray.wait)([self._keepalive], timeout=0)[0])
 
     @property
     def _is_gone(self) -> bool:

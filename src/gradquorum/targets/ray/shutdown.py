@@ -1,0 +1,71 @@
+"""Lets `ray.shutdown` run while other threads use Ray, as ours do for futures and for dropped handles.
+
+Ray ends the whole process if a thread makes a call, or only drops a reference, while the core worker is being
+destroyed (https://github.com/ray-project/ray/pull/19115). A call that comes a little later starts a new cluster.
+"""
+
+from __future__ import annotations
+
+import functools
+import threading
+import time
+from collections.abc import Callable
+from typing import ParamSpec, TypeVar
+
+from gradquorum.core.errors import UnavailableError
+from gradquorum.core.system.clock import Deadline
+from gradquorum.targets.ray._compat import hide_core_worker, wrap_disconnect
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_WAIT_SECONDS = 5.0
+"""How long a shutdown waits for other threads. Their calls may hang if the cluster does."""
+
+# A call enters itself before it looks for a shutdown, and a shutdown does the reverse. So one of them sees the other,
+# without a lock that Ctrl-C could leave held.
+_calls: dict[object, int] = {}
+"""The thread of each call that is running."""
+_is_shutting_down = False
+
+
+def shut_down_error() -> UnavailableError:
+    """Return the error of a call during which Ray was shut down."""
+    return UnavailableError("Ray was shut down during a call", outcome_known=False)
+
+
+def while_connected(function: Callable[P, T]) -> Callable[P, T]:
+    """Wrap a function that uses Ray briefly. A shutdown waits for it, and later calls raise `UnavailableError`."""
+
+    def guarded(*arguments: P.args, **options: P.kwargs) -> T:
+        import ray
+
+        call = object()
+        try:
+            _calls[call] = threading.get_ident()
+            if _is_shutting_down or not ray.is_initialized():
+                raise shut_down_error()
+            return function(*arguments, **options)
+        finally:
+            _calls.pop(call, None)
+
+    return guarded
+
+
+@functools.cache
+def guard_shutdown() -> None:
+    """Make every later `ray.shutdown` of this process safe."""
+    wrap_disconnect(_disconnect_safely)
+
+
+def _disconnect_safely(disconnect: Callable[[], None]) -> None:
+    global _is_shutting_down
+    try:
+        _is_shutting_down = True
+        deadline = Deadline(_WAIT_SECONDS)
+        while set(_calls.copy().values()) - {threading.get_ident()} and not deadline.passed:
+            time.sleep(0.001)
+        disconnect()
+        hide_core_worker()
+    finally:
+        _is_shutting_down = False
