@@ -112,8 +112,9 @@ def _weights_of(model: Any, whole: Any) -> set[int]:
     return {id(known[path].weight) for path in paths}
 
 
-@contextlib.contextmanager
-def fetch(replica: torch.nn.Module, ids: Mapping[Any, Any] | Iterable[tuple[Any, Any]] = ()) -> Iterator[None]:
+def fetch(
+    replica: torch.nn.Module, ids: Mapping[Any, Any] | Iterable[tuple[Any, Any]] = ()
+) -> contextlib.AbstractContextManager[None]:
     """Get the rows of several embeddings and all dense parameters in one lookup, for the calls in a ``with`` block.
 
     Without it, each call of an embedding is a lookup, and the dense parameters are another. A call that needs other
@@ -138,9 +139,20 @@ def fetch(replica: torch.nn.Module, ids: Mapping[Any, Any] | Iterable[tuple[Any,
         >>> with gqt.fetch(replica, zip(replica, ids)):
         ...     total = sum(table(column) for table, column in zip(replica, ids))
     """
+    if torch.compiler.is_compiling() and _find_dense(replica) is None and not _find_tables(replica):
+        return contextlib.nullcontext()  # The compiler of PyTorch 2.6 cannot follow a generator.
+    return _fetching(replica, ids)
+
+
+def _find_tables(replica: torch.nn.Module) -> list[TableWeight]:
+    return [cast(TableWeight, one) for one in replica.parameters() if TableWeight in type(one).__mro__]
+
+
+@contextlib.contextmanager
+def _fetching(replica: torch.nn.Module, ids: Mapping[Any, Any] | Iterable[tuple[Any, Any]]) -> Iterator[None]:
     check_model(replica)
     dense = _find_dense(replica)
-    weights = [cast(TableWeight, one) for one in replica.parameters() if TableWeight in type(one).__mro__]
+    weights = _find_tables(replica)
     params = dense.params if dense is not None else weights[0].params if weights else None
     weights = [weight for weight in weights if weight.params is params]
     wanted = _check_ids(ids, weights, is_replica=dense is not None)
@@ -230,7 +242,10 @@ def _is_in_parameters(parameter: Any) -> bool:
 
 def _find_dense(model: Any) -> DenseLayers | None:
     """Return the dense layers of a replica, which may be inside wrappers such as that of `torch.compile`."""
-    return next((vars(module)[_ATTRIBUTE] for module in model.modules() if _ATTRIBUTE in vars(module)), None)
+    for module in model.modules():
+        if _ATTRIBUTE in module.__dict__:  # The compiler of PyTorch 2.6 cannot follow `vars`.
+            return cast(DenseLayers, module.__dict__[_ATTRIBUTE])
+    return None
 
 
 def _forget_fetched(weights: list[TableWeight]) -> None:
