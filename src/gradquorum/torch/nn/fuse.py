@@ -29,7 +29,7 @@ _logger = logging.getLogger("gradquorum")
 
 
 def fuse(model: M) -> M:
-    """Give each `torch.nn.EmbeddingBag` with ``sparse=True`` a faster backward pass, in place, and return the model.
+    """Give each `torch.nn.EmbeddingBag` with ``sparse=True`` a merged gradient, in place, and return the model.
 
     PyTorch's gradient has a row for each occurrence of an id. This one has ascending, distinct ids, so the optimizer or
     an apply need not merge it. Classes, parameters, `state_dict` and outputs stay as they are; gradients differ by
