@@ -61,7 +61,8 @@ $(VENVS:=/.interpreter): FORCE
 	  $(@D)/bin/python -m pip install --quiet --upgrade 'pip>=25.1' && echo "$$id" > $@; \
 	fi
 
-PIP_INSTALL = $(@D)/bin/python -m pip install --quiet --disable-pip-version-check
+# Compiling every module of the frameworks would take minutes, and few of them are ever imported.
+PIP_INSTALL = $(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile
 INSTALL_PACKAGE = $(PIP_INSTALL) --group build && \
                   $(PIP_INSTALL) --no-build-isolation -Cbuild-dir=build/$(@D) $(1) --editable '.[cli]' && touch $@
 
@@ -298,7 +299,7 @@ sanitize-python: $(SANITIZED)/.group-test
 	$(INSTRUMENTED) $(PYTEST) $(SANITIZER_OPTIONS) $(DATA_TESTS) $(PYTEST_ARGS)
 
 SANITIZER_OPTIONS := --tier ci --capture=sys -o timeout=600 -m "not reference and not frameworks and not ray" \
-                     --ignore=tests/fuzz/test_libfuzzer.py -k "not at_length and not nonsense_10_000 and not idle_clients and not 100_readers"
+                     --ignore=tests/fuzz/test_libfuzzer.py -k "not idle_clients and not 100_readers"
 # $(1): a folder of tests. $(2): its files, without test_ and .py.
 test_files = $(patsubst %,tests/$(1)/test_%.py,$(2))
 

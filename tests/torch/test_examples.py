@@ -53,13 +53,20 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(sys.platform != "linux", reason="the process target is for Linux")
-def test_torch_recommender_learns_and_ends_with_the_same_bits_after_a_kill(tmp_path):
+def test_torch_recommender_learns(tmp_path):
+    pytest.importorskip("torch")
+    lines = output_of(run(ROOT / "examples" / "torch_recommender.py", tmp_path / "whole")).splitlines()
+    assert len(lines) == 6
+    assert float(lines[-1].rpartition("validation ")[2]) < 0.2  # it is 2 before training
+
+
+@pytest.mark.soak_only
+@pytest.mark.timeout(300)
+@pytest.mark.skipif(sys.platform != "linux", reason="the process target is for Linux")
+def test_torch_recommender_ends_with_the_same_bits_after_a_kill(tmp_path):
     torch = pytest.importorskip("torch")
     example = ROOT / "examples" / "torch_recommender.py"
     whole = output_of(run(example, tmp_path / "whole")).splitlines()
-    assert len(whole) == 6
-    assert float(whole[-1].rpartition("validation ")[2]) < 0.2  # it is 2 before training
-
     output_of(run("-c", KILLED_IN_THE_THIRD_SAVE, example, tmp_path / "resumed"), -signal.SIGKILL)
     assert output_of(run(example, tmp_path / "resumed")).splitlines() == whole[2:]
     expected, got = (torch.load(tmp_path / name)["model"] for name in ("whole", "resumed"))

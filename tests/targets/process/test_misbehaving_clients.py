@@ -187,7 +187,7 @@ def test_nonsense_harms_neither_the_server_nor_others(host):
     attack(host, 400, seed=1)
 
 
-@pytest.mark.slow
+@pytest.mark.soak_only
 def test_nonsense_10_000_times_harms_neither_the_server_nor_others(host):
     attack(host, 10_000, seed=2)
 

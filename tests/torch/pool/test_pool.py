@@ -577,13 +577,15 @@ def train(folder, *runs):
     return done.returncode, [line.split() for line in done.stdout.splitlines()], done.stderr
 
 
-def test_bits_depend_neither_on_the_workers_nor_on_their_deaths_nor_on_that_of_the_chief(tmp_path):
-    code, results, errors = train(tmp_path, "1 0", "1 20", "2 20", "5 20", "2 0 30")
+@pytest.mark.parametrize("runs", [["2 5"], pytest.param(["1 20", "2 20", "5 20"], marks=pytest.mark.soak)])
+def test_bits_depend_neither_on_the_workers_nor_on_their_deaths_nor_on_that_of_the_chief(tmp_path, runs):
+    code, results, errors = train(tmp_path, "1 0", *runs, "2 0 30")
     assert code == -signal.SIGKILL, errors
     code, resumed, errors = train(tmp_path, "3 0")
     assert code == 0, errors
     digests, restarts = zip(*results, *resumed, strict=True)
-    assert (len(set(digests)), restarts) == (1, ("0", "20", "20", "20", "0"))
+    kills = [run.split()[1] for run in runs]
+    assert (len(set(digests)), restarts) == (1, ("0", *kills, "0"))
 
 
 def test_programs_of_the_page_train_and_resume(tmp_path, monkeypatch, capsys):
