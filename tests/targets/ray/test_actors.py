@@ -5,7 +5,6 @@ import math
 import os
 import sys
 import threading
-from concurrent.futures import Future
 from types import SimpleNamespace
 
 import numpy as np
@@ -334,14 +333,6 @@ def test_reconnect_that_a_shutdown_interrupts_does_not_start_ray_again(monkeypat
     client._lock, client._pid, client._over = threading.RLock(), os.getpid(), False
     with pytest.raises(gq.UnavailableError, match=r"connection to Ray .* has ended"):
         client.resume(1)
-
-
-@pytest.mark.parametrize("call", [SimpleNamespace(future=Future), SimpleNamespace()], ids=["lost", "too late"])
-def test_call_that_ray_was_shut_down_under_is_unavailable(call):
-    client = object.__new__(Client)
-    client._ray, client._is_in_task = SimpleNamespace(is_initialized=lambda: False), False
-    with pytest.raises(gq.UnavailableError, match="Ray was shut down during a call"):
-        client.get(call)
 
 
 def test_thread_that_closes_dropped_handles_goes_on_when_a_coordinator_answers_by_an_error(monkeypatch):

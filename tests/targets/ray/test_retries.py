@@ -13,6 +13,7 @@ from gradquorum.ray import Target
 from gradquorum.targets.ray import cluster
 from gradquorum.targets.ray.client import session
 from gradquorum.targets.ray.client.take import Taker
+from tests.support import Call
 
 pytestmark = pytest.mark.frameworks
 
@@ -52,6 +53,20 @@ def test_waits_after_a_shutdown_do_not_start_ray(ray, client):
         client.wait(None)
     with pytest.raises(gq.UnavailableError, match="shut down"):
         _ = client._has_keepalive_ended
+
+
+@pytest.mark.parametrize("was_connected", [True, False], ids=["lost", "too late"])
+def test_call_that_ray_was_shut_down_under_is_unavailable_in_any_thread(ray, client, monkeypatch, was_connected):
+    def shut_down():
+        monkeypatch.setattr(ray, "is_initialized", lambda: False)
+        return Future()
+
+    monkeypatch.setattr(ray, "is_initialized", lambda: was_connected)
+    client._is_in_task, client._connection = False, ("job", "node")
+    call = SimpleNamespace(future=shut_down)
+    for get in (Call(client.get, call).result, lambda: client.get(call)):
+        with pytest.raises(gq.UnavailableError, match="Ray was shut down during a call"):
+            get()
 
 
 def test_calls_after_a_shutdown_do_not_start_ray(client):
