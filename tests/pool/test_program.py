@@ -1,6 +1,7 @@
 """Workers run the chief's program: the code and the data of its modules, whatever the files hold."""
 
 import importlib
+import importlib.util
 import linecache
 import os
 import signal
@@ -255,3 +256,20 @@ def test_l2_old_job_is_freed_before_the_next_is_loaded(results, script, files):
     main.data = counted.Data()
     main.data.cycle = main.data
     assert [list(results(main.read)) for _ in range(4)] == [[1]] * 4
+
+
+def test_module_that_each_process_generates_under_one_name_is_not_reloaded(results, files, tmp_path):
+    name = f"{files.folder.name}_generated"
+
+    def generate():
+        """Make a module as PyTorch Geometric does, and return a word for each time that its code has run here."""
+        file = tmp_path / f"code_{os.getpid()}.py"
+        if name not in sys.modules:
+            file.write_text("import os\nos.environ[__name__] = os.environ.get(__name__, '') + 'ran'")
+            spec = importlib.util.spec_from_file_location(name, file)
+            sys.modules[name] = importlib.util.module_from_spec(spec)
+            spec.loader.exec_module(sys.modules[name])
+        return os.environ[name]
+
+    assert list(results(generate)) == [generate()] == list(results(generate)) == ["ran"]
+    del os.environ[name]

@@ -132,7 +132,7 @@ class Packer(cloudpickle.Pickler):  # type: ignore[misc]
         return reduced
 
     def _goes_by_name(self, function: Any) -> bool:
-        if _is_loaded_by_path(function.__module__):
+        if is_loaded_by_path(function.__module__):
             return False
         if isinstance(function, types.FunctionType):
             return super().reducer_override(function) is NotImplemented
@@ -169,7 +169,7 @@ def is_importable(thing: Any) -> bool:
 
 
 @functools.cache
-def _is_loaded_by_path(name: str | None) -> bool:
+def is_loaded_by_path(name: str | None) -> bool:
     """Tell whether a module is from a file that no import would find, as PyTorch Geometric's generated code is."""
     spec = getattr(sys.modules.get(name or ""), "__spec__", None)
     if spec is None or spec.name != name or not spec.has_location:

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from gradquorum.core.errors import level_of_caller
-from gradquorum.pool.pickling import PLAIN, Dialect, is_own_generator, unpack
+from gradquorum.pool.pickling import PLAIN, Dialect, is_loaded_by_path, is_own_generator, unpack
 from gradquorum.pool.sources import IMPORTER, Source, read_sources, users_modules
 from gradquorum.pool.variables import Digest, Name, VariablePacker, digest_of, variables_of
 
@@ -235,6 +235,11 @@ class Copy:
         if len(sys.modules) == self._num_modules:
             return {}
         self._num_modules = len(sys.modules)
-        sources = {name: one for name, one in read_sources().items() if name not in IMPORTER.sources}
+        # Each process generates its own file for a module that it loads by path. Another's would pass for an edit.
+        sources = {
+            name: source
+            for name, source in read_sources().items()
+            if name not in IMPORTER.sources and not is_loaded_by_path(name)
+        }
         IMPORTER.sources.update(sources)
         return sources
