@@ -265,8 +265,8 @@ def test_workers_on_one_machine_follow_a_load(tmp_path):
     models.assert_same(state_of(model, optimizer), state_of(*trained(num_steps=len(BATCHES))))
 
 
-def on_ray(model, optimizer, num_shards):
-    return gqt.WorkerPool(model, 0, batches_per_step=1, target=Target(num_shards), optimizer=optimizer)
+def on_ray(model, optimizer, num_shards, num_workers=0):
+    return gqt.WorkerPool(model, num_workers, batches_per_step=1, target=Target(num_shards), optimizer=optimizer)
 
 
 @pytest.mark.ray
@@ -295,14 +295,14 @@ def test_one_folder_goes_through_any_number_of_shards_and_back(ray_pool, make, t
 
 
 @pytest.mark.ray
-def test_table_on_meta_is_trained_saved_and_resumed_while_the_chiefs_memory_stays_flat(ray_pool, tmp_path):
+def test_table_on_meta_is_trained_saved_and_resumed_while_the_chiefs_memory_stays_flat(ray_cluster, tmp_path):
     batches = torch.arange(1 << 14).split(256)
     table_bytes = 3 * 4 * 1024 << 14
 
-    def run(batches, num_shards):
+    def run(batches, num_shards, num_workers=0):
         table = gqt.KeyedEmbedding(1024, device="meta")
         optimizer = optim.SparseAdam(table.parameters())
-        with ray_pool.used(), on_ray(table, optimizer, num_shards) as pool:
+        with on_ray(table, optimizer, num_shards, num_workers) as pool:
             with contextlib.suppress(FileNotFoundError):
                 gqt.load_checkpoint(tmp_path, table, optimizer)
             for _ in pool.backward(lambda table, ids: table(ids).sum(), batches):
@@ -313,7 +313,8 @@ def test_table_on_meta_is_trained_saved_and_resumed_while_the_chiefs_memory_stay
     run(batches[:4], 2)
     Path("/proc/self/clear_refs").write_text("5")  # This resets the peak.
     before = status_bytes("VmHWM")
-    run(batches[4:-1], 2)
+    # A worker in this process would add each page of Ray's object store through which its batches have gone.
+    run(batches[4:-1], 2, num_workers=1)
     assert run(batches[-1:], 1) == 1 << 14
     assert sum(path.stat().st_size for path in tmp_path.iterdir()) > table_bytes
     assert status_bytes("VmHWM") - before < table_bytes / 6
