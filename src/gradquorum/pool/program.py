@@ -235,7 +235,7 @@ class Copy:
         if len(sys.modules) == self._num_modules:
             return {}
         self._num_modules = len(sys.modules)
-        # Each process generates its own file for a module that it loads by path. Another's would pass for an edit.
+        # A module that is loaded by path may have another file in each worker, which would look like an edit.
         sources = {
             name: source
             for name, source in read_sources().items()

@@ -13,6 +13,7 @@ from gradquorum.ray import Target
 from gradquorum.targets.ray import cluster
 from gradquorum.targets.ray.client import session
 from gradquorum.targets.ray.client.take import Taker
+from gradquorum.targets.ray.shutdown import while_connected
 from tests.support import Call
 
 pytestmark = pytest.mark.frameworks
@@ -67,6 +68,15 @@ def test_call_that_ray_was_shut_down_under_is_unavailable_in_any_thread(ray, cli
     for get in (Call(client.get, call).result, lambda: client.get(call)):
         with pytest.raises(gq.UnavailableError, match="Ray was shut down during a call"):
             get()
+
+
+def test_call_that_a_shutdown_did_not_wait_for_is_unavailable_and_does_not_start_ray(ray, monkeypatch):
+    answers = iter([True])
+    thread = threading.current_thread()
+    monkeypatch.setattr(ray, "is_initialized", lambda: threading.current_thread() is thread and next(answers, False))
+    with pytest.raises(gq.UnavailableError, match="shut down") as caught:
+        while_connected(ray.get)(None)
+    assert isinstance(caught.value.__cause__, ray.exceptions.RaySystemError)
 
 
 def test_calls_after_a_shutdown_do_not_start_ray(client):

@@ -102,7 +102,7 @@ def wrap_disconnect(wrapper: Callable[[Callable[[], None]], None]) -> None:
 
 
 def hide_core_worker() -> None:
-    """Give other threads the `AttributeError` now that they will get once this one has shut the driver down."""
+    """Keep other threads away from the driver's core worker. They get `AttributeError`, as after a shutdown."""
     import ray
 
     worker = _optional("ray._private.worker:global_worker", _UNSAFE_SHUTDOWN)

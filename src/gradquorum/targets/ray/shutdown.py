@@ -14,7 +14,7 @@ from typing import ParamSpec, TypeVar
 
 from gradquorum.core.errors import UnavailableError
 from gradquorum.core.system.clock import Deadline
-from gradquorum.targets.ray._compat import hide_core_worker, wrap_disconnect
+from gradquorum.targets.ray._compat import hide_core_worker, without_init, wrap_disconnect
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -22,8 +22,8 @@ T = TypeVar("T")
 _WAIT_SECONDS = 5.0
 """How long a shutdown waits for other threads. Their calls may hang if the cluster does."""
 
-# A call enters itself before it looks for a shutdown, and a shutdown does the reverse. So one of them sees the other,
-# without a lock that Ctrl-C could leave held.
+# A call registers before it reads the flag, and a shutdown sets the flag before it reads the calls. So one of them
+# sees the other, without a lock that Ctrl-C could leave held.
 _calls: dict[object, int] = {}
 """The thread of each call that is running."""
 _is_shutting_down = False
@@ -36,6 +36,7 @@ def shut_down_error() -> UnavailableError:
 
 def while_connected(function: Callable[P, T]) -> Callable[P, T]:
     """Wrap a function that uses Ray briefly. A shutdown waits for it, and later calls raise `UnavailableError`."""
+    function = without_init(function)
 
     def guarded(*arguments: P.args, **options: P.kwargs) -> T:
         import ray
@@ -46,6 +47,10 @@ def while_connected(function: Callable[P, T]) -> Callable[P, T]:
             if _is_shutting_down or not ray.is_initialized():
                 raise shut_down_error()
             return function(*arguments, **options)
+        except (AssertionError, AttributeError, RuntimeError, ray.exceptions.RaySystemError) as error:
+            if isinstance(error, UnavailableError) or ray.is_initialized():
+                raise
+            raise shut_down_error() from error  # The shutdown did not wait for this call.
         finally:
             _calls.pop(call, None)
 
