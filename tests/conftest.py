@@ -18,6 +18,7 @@ import pytest
 from hypothesis import HealthCheck, Phase, settings
 
 import gradquorum as gq
+from gradquorum.api import autosave
 from gradquorum.targets.ray.local_cluster import local_cluster
 from tests.support import TARGETS, available_engines, servers
 
@@ -100,6 +101,14 @@ def pytest_runtestloop():
         return (yield)
     finally:
         gc.unfreeze()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup():
+    """Finish what earlier tests have dropped. Its finalizers would meet this test's patches, or write into its log."""
+    gc.collect()
+    gc.freeze()  # So each collection walks only the objects of one test.
+    autosave.wait_for_dropped()
 
 
 def _skip_to_failure(config, report):
