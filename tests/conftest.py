@@ -11,6 +11,7 @@ import itertools
 import os
 import signal
 import sys
+import threading
 import warnings
 import weakref
 
@@ -20,7 +21,7 @@ from hypothesis import HealthCheck, Phase, settings
 import gradquorum as gq
 from gradquorum.api import autosave
 from gradquorum.targets.ray.local_cluster import local_cluster
-from tests.support import TARGETS, available_engines, servers
+from tests.support import TARGETS, TIMEOUT, available_engines, servers
 
 pytest_plugins = ["pytester", "tests.tiers"]
 
@@ -200,6 +201,25 @@ def switch_often():
     sys.setswitchinterval(1e-6)
     yield
     sys.setswitchinterval(before)
+
+
+@pytest.fixture
+def late_saves(monkeypatch):
+    """Hold back the save of dropped parameters until somebody waits for it."""
+    awaited = threading.Event()
+
+    def run(thread):
+        awaited.wait(TIMEOUT)
+        threading.Thread.run(thread)
+
+    def join(thread):
+        awaited.set()
+        threading.Thread.join(thread)
+
+    monkeypatch.setattr(autosave._LastSave, "run", run)
+    monkeypatch.setattr(autosave._LastSave, "join", join)
+    yield
+    awaited.set()
 
 
 @pytest.fixture

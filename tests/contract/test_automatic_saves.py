@@ -52,10 +52,11 @@ def saved_step(folder):
         return params.step
 
 
-def test_parameters_that_are_dropped_are_saved_before_the_next_ones_resume(make, tmp_path):
+@pytest.mark.parametrize("read", [elsewhere, gq.load_tables])
+def test_parameters_that_are_dropped_are_saved_before_their_folder_is_read(make, tmp_path, late_saves, read):
     train(gq.Parameters(make.group(MEMBERS), SGD(1.0), checkpoint=tmp_path), 3)
     gc.collect()
-    with elsewhere(tmp_path) as params:
+    with read(tmp_path) as params:
         assert (params.step, params.export("bias").tolist()) == (3, [-3])
 
 

@@ -19,7 +19,7 @@ class _LastSave(threading.Thread):
 
 
 def wait_for_dropped() -> None:
-    """Wait until all dropped parameters are saved: their successor may be about to resume from them."""
+    """Wait until all dropped parameters are saved: the caller may be about to read their folder."""
     for thread in threading.enumerate():
         if isinstance(thread, _LastSave) and thread.is_alive() and thread is not threading.current_thread():
             thread.join()

@@ -18,7 +18,7 @@ from gradquorum.core.inputs.arrays import as_integer
 from gradquorum.core.system.locks import new_lock, try_acquire
 from gradquorum.core.values.norms import check_max_norm
 from gradquorum.tables import settings
-from gradquorum.tables.checkpoint import check_names
+from gradquorum.tables.checkpoint import check_names, has_checkpoint
 from gradquorum.tables.keyed import KeyedRows
 from gradquorum.tables.optimizers import RowOptimizer
 from gradquorum.tables.view import AbstractReader, Rows
@@ -116,6 +116,7 @@ class Parameters:
             is_saved = store.start(inits, seed)
         self._attach(tables, store.reader)
         self._store: AbstractStore | None = store
+        self._has_attached = not is_saved
         self._group, self._maker, self._updating = group, os.getpid(), new_lock()
         if folder is not None:
             self._autosave: Autosave | None = Autosave(self, store, folder, checkpoint_every, is_saved)
@@ -407,6 +408,14 @@ def read_only(kind: type[Parameters], tables: dict[str, settings.TableSpec], rea
 def num_assigns(parameters: Parameters) -> int:
     """Return how often rows have been assigned or removed through this handle."""
     return parameters._num_assigns
+
+
+def is_resumed(parameters: Parameters) -> bool:
+    """Tell whether new parameters continue a training: from a checkpoint, or in the tables of an earlier chief."""
+    # A chief that ended before its first update may not have assigned all first values.
+    if parameters._has_attached and parameters.step > 0:
+        return True
+    return parameters._autosave is not None and has_checkpoint(parameters._autosave.folder)
 
 
 def mark_initial(parameters: Parameters) -> None:

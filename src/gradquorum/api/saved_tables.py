@@ -6,6 +6,7 @@ import os
 
 import numpy as np
 
+from gradquorum.api.autosave import wait_for_dropped
 from gradquorum.api.parameters import Parameters, memory_for, read_only
 from gradquorum.core.inputs.specs import Options
 from gradquorum.core.system.memory import available_bytes
@@ -42,6 +43,7 @@ def load_tables(folder: str | os.PathLike[str]) -> Parameters:
         >>> tables.lookup({"user": [-7, 8]})["user"].tolist()
         [[1.0, 2.0], [0.0, 0.0]]
     """
+    wait_for_dropped()
     with memory_for("the tables"):
         return _load(check_folder("folder", folder))
 

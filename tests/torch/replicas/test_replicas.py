@@ -1,6 +1,7 @@
 """Replicas of an ordinary model train `Parameters` as PyTorch trains the model, with one lookup a step."""
 
 import copy
+import gc
 import pickle
 
 import numpy as np
@@ -367,6 +368,40 @@ def test_parameters_whose_padding_row_was_only_set_to_zero_are_not_saved(tmp_pat
     _, params = gqt.make_parameters(model, gq.optim.SGD(), checkpoint=tmp_path)
     params.close()
     assert list(tmp_path.iterdir()) == []
+
+
+def pretrained(**options):
+    """Return the group and the parameters of a keyed table whose one row is 10."""
+    return gqt.make_parameters(gqt.KeyedEmbedding.from_pretrained([7], [[10.0]], freeze=False), SGD, **options)
+
+
+def subtract_one(group, params):
+    assert group.apply({"weight": ([7], [[2.0]])}, params.step)
+    params.update(1, timeout=TIMEOUT)
+
+
+def test_resume_right_after_a_drop_keeps_the_trained_rows(tmp_path, late_saves):
+    subtract_one(*pretrained(checkpoint=tmp_path))
+    gc.collect()
+    group, params = pretrained(checkpoint=tmp_path)
+    with group, params:
+        assert (params.step, params.lookup({"weight": [7]})["weight"].item()) == (1, 9)
+
+
+@pytest.mark.ray
+@pytest.mark.parametrize("is_trained", [True, False])
+def test_chief_that_attaches_assigns_the_models_rows_only_before_the_first_update(ray_pool, is_trained):
+    options = {"target": "ray", "shared_name": f"attached-{is_trained}"}
+    with ray_pool.used():
+        first_group, first = pretrained(**options)
+        with first_group, first:
+            if is_trained:
+                subtract_one(first_group, first)
+            else:
+                first.remove("weight", [7])  # As if that chief had died before it assigned the row.
+            group, params = pretrained(**options)
+            with group, params:
+                assert params.lookup({"weight": [7]})["weight"].item() == (9 if is_trained else 10)
 
 
 def test_w9_layer_that_was_frozen_at_first_is_refused_as_such_and_the_advice_works():

@@ -10,14 +10,13 @@ import numpy as np
 import torch
 
 from gradquorum.api.groups import AccumulatorGroup
-from gradquorum.api.parameters import Parameters, mark_initial
+from gradquorum.api.parameters import Parameters, is_resumed, mark_initial
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.names import renamed
 from gradquorum.core.inputs.specs import DenseSpec, Reduction
-from gradquorum.tables.checkpoint import has_checkpoint
 from gradquorum.tables.initializers import Initializer, Normal
 from gradquorum.tables.optimizers import RowOptimizer
-from gradquorum.tables.settings import Keying, check_folder
+from gradquorum.tables.settings import Keying
 from gradquorum.torch.modules import EMBEDDINGS, check_model, sparse_spec, survey
 from gradquorum.torch.tensors import DTYPES, check_parameters
 from gradquorum.torch.weights.keyed import KeyedWeight, is_keyed
@@ -81,14 +80,13 @@ def make_parameters(
         for name, one in members.items()
     }
     inits = _choose_inits(members, tables, init, seed)
-    is_resumed = checkpoint is not None and has_checkpoint(check_folder("checkpoint", checkpoint))
     if num_workers is not None:
         options = {"expected_workers": num_workers, "max_per_worker": 1, **options}
     group = AccumulatorGroup(specs, **options)
     try:
         saving: dict[str, Any] = {"checkpoint": checkpoint, "checkpoint_every": checkpoint_every}
         params = Parameters(group, optimizer, init=inits, seed=seed, max_norm=max_norm, **saving)
-        for name, one in () if is_resumed else members.items():
+        for name, one in () if is_resumed(params) else members.items():
             padding_idx = tables[id(one)].padding_idx if id(one) in tables else None
             if padding_idx is not None and isinstance(inits[name], Initializer):
                 params.assign(name, [padding_idx], np.zeros((1, one.shape[1]), specs[name].dtype))
