@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import gc
 import importlib
 import os
 import resource
@@ -34,8 +35,7 @@ def main(control_descriptor: int, lifeline: int, modules: list[str]) -> None:
     """Import modules, then start and stop workers until the chief ends this process."""
     _die_with_chief(lifeline)
     resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
-    for name in modules:
-        importlib.import_module(name)
+    _preload(modules)
     control, processes = socket.socket(fileno=control_descriptor), dict[int, int]()
     control.setblocking(True)
     signal.signal(signal.SIGTERM, lambda *_: _end(processes))
@@ -54,6 +54,15 @@ def main(control_descriptor: int, lifeline: int, modules: list[str]) -> None:
             control.close()
             _be_worker(socket.socket(fileno=descriptors[0]))
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+
+
+def _preload(modules: list[str]) -> None:
+    """Import modules, and hide their objects from the collector, whose visits would make each worker copy them."""
+    gc.disable()
+    for name in modules:
+        importlib.import_module(name)
+    gc.freeze()
+    gc.enable()
 
 
 def _die_with_chief(lifeline: int) -> None:
