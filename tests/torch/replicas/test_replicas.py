@@ -380,10 +380,10 @@ def subtract_one(group, params):
     params.update(1, timeout=TIMEOUT)
 
 
-def test_resume_right_after_a_drop_keeps_the_trained_rows(tmp_path, late_saves):
-    subtract_one(*pretrained(checkpoint=tmp_path))
+def test_resume_right_after_a_drop_keeps_the_trained_rows(target, tmp_path, late_saves):
+    subtract_one(*pretrained(checkpoint=tmp_path, target=target))
     gc.collect()
-    group, params = pretrained(checkpoint=tmp_path)
+    group, params = pretrained(checkpoint=tmp_path, target=target)
     with group, params:
         assert (params.step, params.lookup({"weight": [7]})["weight"].item()) == (1, 9)
 
