@@ -86,6 +86,7 @@ if(GRADQUORUM_BUILD_TESTS)
     add_test(NAME ${test} COMMAND cpp_${test})
     set_tests_properties(${test} PROPERTIES TIMEOUT 600)
   endforeach()
+  set_tests_properties(unit PROPERTIES COST 100) # The longest starts first, so that the others run beside it.
   # The program whose instructions `make guard` counts: built when it is asked for.
   add_executable(instructions EXCLUDE_FROM_ALL cpp/guard/instructions.cpp)
   target_include_directories(instructions PRIVATE cpp/tests)

@@ -62,6 +62,12 @@ def _is_not_for_ray(case):
     return bool(IN_PROCESS & {*case.function.__code__.co_names, *case.fixturenames})
 
 
+def _needs_of_ray(case):
+    """Order cases so that the cluster, and then its pool of actors, start late: both use the processor while idle."""
+    needs_pool = target_of(case) == "ray" or "ray_pool" in case.fixturenames
+    return _is_marked(case, "ray"), needs_pool
+
+
 def _one_of_each(cases):
     """Pick one case for each function and target: by checksum, so every process picks the same, but not the first."""
     groups = collections.defaultdict(list)
@@ -128,6 +134,7 @@ def pytest_collection_modifyitems(config, items):
     wanted = TIERS[: TIERS.index(last) + 1]
     config.hook.pytest_deselected(items=[case for case in items if tiers[case] not in wanted])
     items[:] = [case for case in items if tiers[case] in wanted]
+    items.sort(key=_needs_of_ray)
 
 
 @pytest.fixture

@@ -1,6 +1,7 @@
 """Builds and runs the libFuzzer targets of cpp/fuzz; `make fuzz` is python -m tests.fuzz.libfuzzer --seconds 30."""
 
 import argparse
+import fcntl
 import os
 import random
 import re
@@ -29,7 +30,14 @@ def _tool(name):
 
 
 def build(clang):
-    """Build what is not built yet."""
+    """Build what is not built yet. If another process is at it, wait for that one."""
+    BUILD.mkdir(parents=True, exist_ok=True)
+    with (BUILD / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        _run_cmake(clang)
+
+
+def _run_cmake(clang):
     cmake, ninja = _tool("cmake"), _tool("ninja")
     configure = [cmake, "-S", ROOT / "cpp" / "fuzz", "-B", BUILD, "-G", "Ninja", "--log-level=WARNING"]
     configure += [f"-DCMAKE_CXX_COMPILER={clang}", f"-DCMAKE_MAKE_PROGRAM={ninja}", "-DCMAKE_BUILD_TYPE=None"]

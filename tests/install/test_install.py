@@ -19,7 +19,7 @@ def build_tools():
 def test_install_when_the_cpp_does_not_compile_expect_failure(tmp_path):
     sources = copy_sources(tmp_path / "sources")
     header = sources / "cpp" / "bind" / "common.hpp"
-    header.write_text(header.read_text() + "\nthis does not compile;\n")
+    header.write_text('#include "this does not compile"\n')  # The compiler gives up at once.
     site = tmp_path / "site"
     done = pip_install(sources, site)
     assert done.returncode != 0, done.stdout
