@@ -100,10 +100,11 @@ for _ in range(3):
 """
 
 
-def test_process_survives_a_shutdown_while_its_threads_make_calls_and_drop_references(ray_cluster, name):
+def test_process_survives_a_shutdown_while_its_threads_make_calls_and_drop_references(ray_cluster, actors, name):
     context = ray_cluster.get_runtime_context()
     command = [sys.executable, "-c", BUSY_THREADS, context.gcs_address, context.namespace, name]
-    with gq.SparseConditionalAccumulator("float64", (100, 1), name, target="ray"), confined():
+    actors(gq.SparseConditionalAccumulator("float64", (100, 1), name, target="ray"))
+    with confined():
         run = subprocess.run(command, capture_output=True, text=True, timeout=240, check=False)
     assert run.stdout.splitlines() == ["UnavailableError UnavailableError UnavailableError False"] * 3, run.stderr
     assert run.returncode == 0, run.stderr

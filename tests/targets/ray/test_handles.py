@@ -127,6 +127,30 @@ def test_close_of_the_last_handle_removes_all_actors(ray_cluster, make):
     wait_until(lambda: not names(ray_cluster), "the end of all actors")
 
 
+def test_round_ends_with_its_last_holder_although_a_process_lives_that_has_closed_it(ray_cluster, make):
+    @ray_cluster.remote(num_cpus=0)
+    class Holder:
+        def hold(self, acc):
+            self.acc = acc
+
+        def count(self):
+            return self.acc.num_accumulated()
+
+    def skip_the_grace_period(coordinator):
+        from gradquorum.targets.ray.coordinator import actor
+
+        actor._GRACE_SECONDS = 0.0
+
+    holder, acc = Holder.remote(), make(num_shards=1)
+    ray_cluster.get(acc._target._client.coordinator.__ray_call__.remote(skip_the_grace_period))
+    holder.hold.remote(acc)
+    assert ray_cluster.get(holder.count.remote()) == 0
+    acc.close()
+    assert ray_cluster.get(holder.count.remote()) == 0
+    ray_cluster.kill(holder)
+    wait_until(lambda: not names(ray_cluster), "the end of all actors")
+
+
 @pytest.mark.usefixtures("pooled")
 def test_detached_round_outlives_its_last_handle(name):
     acc = gq.SparseConditionalAccumulator("float64", (100, 1), name, target=Target(lifetime="detached"))

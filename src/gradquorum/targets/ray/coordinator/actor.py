@@ -286,10 +286,11 @@ class Coordinator:
 
     @property
     def _is_deserted(self) -> bool:
-        return not any(session.is_live for session in self._sessions.values())
+        """Whether no live process has a handle or waits for one. A session outlasts its last handle."""
+        return not any(session.is_live and (session.handles or session.opening) for session in self._sessions.values())
 
     async def _end_if_deserted(self) -> None:
-        """End a round without live clients, unless one comes. Works even if the round is not ready.
+        """End a deserted round, unless a client comes. Works even if the round is not ready.
 
         A detached round ends only if nobody has ever had it.
         """
