@@ -10,7 +10,7 @@ import gradquorum as gq
 import gradquorum.ray as gqr
 from gradquorum.targets.ray.cluster import was_restarted
 from gradquorum.targets.ray.local_cluster import confined
-from tests.support import Call, cut_off
+from tests.support import Call, cut_off, wait_for_waiters, wait_until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
@@ -118,6 +118,30 @@ def test_ctrl_c_at_any_moment_of_a_call_leaves_the_connection_as_it_was(ray_clus
         moment += 1
     assert moment > 10
     acc.close()
+
+
+@pytest.mark.usefixtures("pooled")
+def test_finalizer_in_the_thread_that_delivers_answers_may_leave_and_close(ray_cluster, make):
+    acc, other = make(), make()
+    worker = acc.worker("gone")
+    coordinator, token = acc._target._client.coordinator, acc._target._client.token
+    take = Call(other.take_grad, 1)
+    wait_for_waiters(acc, 1)
+
+    def live_workers():
+        return ray_cluster.get(coordinator.__ray_call__.remote(lambda self: list(self._sessions[token].workers)))
+
+    def finalize(_):
+        other.close()
+        worker.leave()
+
+    assert live_workers() == ["gone"]
+    # The collector may run in any thread. The callback of a pending call gets us into that one.
+    pending = coordinator.keepalive.remote(b"test")
+    pending.future().add_done_callback(finalize)
+    coordinator.__ray_call__.remote(lambda self: self._session(b"test").ended.set())
+    assert isinstance(take.error(), gq.CancelledError)
+    wait_until(lambda: live_workers() == [], "the worker's leaving")
 
 
 def test_actor_that_asks_whether_it_was_restarted_gets_no_warning(ray_cluster):

@@ -12,6 +12,7 @@ import pkgutil
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 _logger = logging.getLogger("gradquorum")
@@ -134,3 +135,13 @@ def loopback_only() -> Iterator[None]:
         yield
     finally:
         constants.ENABLE_RAY_CLUSTER = was_enabled
+
+
+def is_in_io_thread() -> bool:
+    """Tell whether this is the thread in which Ray delivers answers. Only Linux tells its name; elsewhere, False."""
+    if not isinstance(threading.current_thread(), threading._DummyThread):
+        return False  # A thread that Python has started may have inherited the name.
+    try:
+        return Path("/proc/thread-self/comm").read_bytes() == b"worker.io\n"
+    except OSError:
+        return False

@@ -19,9 +19,11 @@ from gradquorum.core.inputs.specs import DenseSpec, RoundSpec
 from gradquorum.core.inputs.staleness import to_words
 from gradquorum.core.inputs.validation import CheckedGradient, plain_sparse
 from gradquorum.core.rounds.records import ApplyOptions, Merged
+from gradquorum.core.system.threads import Daemon
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.tables.settings import Settings
 from gradquorum.targets.interface import AbstractTarget
+from gradquorum.targets.ray._compat import is_in_io_thread
 from gradquorum.targets.ray.client.apply import Sender
 from gradquorum.targets.ray.client.pipeline import SubmittingTarget
 from gradquorum.targets.ray.client.session import Client, client_for, drop, timeouts
@@ -204,6 +206,8 @@ class RayTarget(AbstractTarget):
         self._client.ask(self._client.coordinator.watch_worker, self._number, worker, [call])  # Ray awaits a bare one
 
     def leave(self, worker: int | str) -> None:
+        if _handed_over(lambda: self.leave(worker)):
+            return
         with contextlib.suppress(UnavailableError, ClosedError):  # then it has left already
             self._client.leave(worker)
 
@@ -221,7 +225,7 @@ class RayTarget(AbstractTarget):
     def close(self, for_all: bool) -> int:
         from ray.exceptions import RayError
 
-        if self._closed:
+        if self._closed or _handed_over(lambda: self.close(for_all)):
             return 0
         self._closed = True
         count = self._taker.discard_kept()
@@ -240,3 +244,11 @@ class RayTarget(AbstractTarget):
             except UnavailableError:
                 pass  # unknown, so not closed
         return self._closed or self._client.over
+
+
+def _handed_over(call: Callable[[], object]) -> bool:
+    """Start a call in a new thread if a finalizer makes it in Ray's, where its answer could never arrive."""
+    if not is_in_io_thread():
+        return False
+    Daemon(call, "finalizer").start()
+    return True
