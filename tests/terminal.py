@@ -16,6 +16,8 @@ from tests.support import TIMEOUT, Call, wait_until
 
 SLOW = "w2"
 _PAUSES = {"w0": 0.02, "w1": 0.02, SLOW: 0.3, "w3": 0.02}
+_NAMES_THE_SLOW_ONE = re.compile(rf"slowest worker: {SLOW} .*\nworker .*\n{SLOW} +\d+ +[1-9]".encode())
+_FIRST_HEADING = b"\x1b[1mround"
 
 
 @contextlib.contextmanager
@@ -55,7 +57,10 @@ def check_report(acc, path):
 
 
 def watch(address, **environment):
-    """Run `top` in a terminal until it shows the slow worker as the slowest; return the seconds since its start."""
+    """Run `top` in a terminal until it shows the slow worker as the slowest; return how many screens that took.
+
+    Seconds would mostly measure how long this machine takes to start Python and import Ray.
+    """
     ours, theirs = pty.openpty()
     termios.tcsetwinsize(theirs, (24, 80))
     start, screen = time.monotonic(), b""
@@ -68,18 +73,17 @@ def watch(address, **environment):
     )
     os.close(theirs)
     try:
-        while not re.search(rf"slowest worker: {SLOW} .*\nworker .*\n{SLOW} +\d+ +[1-9]".encode(), screen):
+        while not (found := _NAMES_THE_SLOW_ONE.search(screen)):
             assert time.monotonic() < start + TIMEOUT, screen.decode()
             if select.select([ours], [], [], 1)[0]:
                 try:
                     screen += os.read(ours, 1 << 16)
                 except OSError:
                     raise AssertionError(f"top has ended: {screen.decode()}") from None
-        seconds = time.monotonic() - start
         assert b"\x1b[?25l" in screen  # it has hidden the cursor: this is the live view
         process.send_signal(signal.SIGINT)
         assert process.wait(TIMEOUT) == 130
-        return seconds
+        return screen[: found.start()].count(_FIRST_HEADING)
     finally:
         process.kill()
         process.wait()

@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+import types
 
 import pytest
 
@@ -71,11 +72,26 @@ def test_top_prints_all_figures_as_json(server, acc, capsys):
 
 
 @pytest.mark.slow
-def test_top_in_a_terminal_names_the_slow_one_of_four_within_five_seconds_and_so_does_the_report(server, tmp_path):
+def test_top_in_a_terminal_names_the_slow_one_of_four_within_five_screens_and_so_does_the_report(server, tmp_path):
     acc = gq.SparseConditionalAccumulator("float32", (5, 1), "emb", target=server.address)
     with terminal.training(acc):
-        assert terminal.watch(server.address) < 5
+        assert 1 <= terminal.watch(server.address) <= 5
         terminal.check_report(acc, tmp_path / "run.html")
+
+
+def test_top_in_a_terminal_draws_at_once_and_then_what_is_new_every_second(server, acc, capsys, monkeypatch):
+    def sleep(seconds):
+        pauses.append((seconds, "newcomer" in capsys.readouterr().out))
+        if len(pauses) == 2:
+            raise KeyboardInterrupt
+        acc.worker("newcomer")
+
+    pauses = []
+    monkeypatch.setenv("FORCE_COLOR", "1")  # Then any output counts as a terminal.
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setattr("gradquorum.cli.top.time", types.SimpleNamespace(sleep=sleep))
+    assert main(["top", "--address", server.address]) == 130
+    assert pauses == [(1.0, False), (1.0, True)]
 
 
 def test_top_shows_and_the_server_logs_a_failed_save_and_a_round_that_was_not_restored(tmp_path, capsys, caplog):

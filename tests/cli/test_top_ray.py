@@ -16,10 +16,10 @@ from tests.support import accept, wait_until
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
 
-def test_top_in_a_terminal_names_the_slow_one_of_four_within_five_seconds_and_so_does_the_report(ray_cluster, tmp_path):
+def test_top_in_a_terminal_names_the_slow_one_of_four_within_five_screens_and_so_does_the_report(ray_cluster, tmp_path):
     acc = gq.SparseConditionalAccumulator("float32", (5, 1), "watched", target="ray")
     with terminal.training(acc), confined():
-        assert terminal.watch("ray", RAY_ADDRESS=ray_cluster.get_runtime_context().gcs_address) < 5
+        assert 1 <= terminal.watch("ray", RAY_ADDRESS=ray_cluster.get_runtime_context().gcs_address) <= 5
         terminal.check_report(acc, tmp_path / "run.html")
     wait_until(lambda: "watched" not in {**fetch_status().rounds, **fetch_status().unavailable}, "the round's end")
 
