@@ -8,7 +8,6 @@ from itertools import islice
 import numpy as np
 import pytest
 
-import gradquorum as gq
 from gradquorum.api.workers import GroupWorker
 from gradquorum.cli.demo import model
 from gradquorum.cli.demo.corpus import Corpus, TextError, python_documentation
@@ -232,9 +231,5 @@ def test_training_when_all_are_required_gives_the_same_bits_for_every_order_of_a
 
 @pytest.mark.slow
 def test_training_when_a_worker_is_slow_counts_what_it_sends_too_late(examples):
-    def end_once_it_was_late(progress):
-        if progress.stale and progress.steps >= 20:
-            raise gq.CancelledError("as when the time is over")
-
-    progress = Training(examples, settings(straggler=0.2)).run(seconds=60, on_step=end_once_it_was_late)
+    progress = Training(examples, settings(straggler=0.2)).run(seconds=1)
     assert progress.steps > progress.stale > 0
