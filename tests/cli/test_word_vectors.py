@@ -12,8 +12,8 @@ from gradquorum.api.workers import GroupWorker
 from gradquorum.cli.demo import model
 from gradquorum.cli.demo.corpus import Corpus, TextError, python_documentation
 from gradquorum.cli.demo.model import Batch, NegativeSampler, WordVectors
-from gradquorum.cli.demo.training import Examples, Settings, Training, make_group, make_parameters
-from tests.support import TEXT
+from gradquorum.cli.demo.training import Examples, Settings, Training, Worker, make_group, make_parameters
+from tests.support import TEXT, TIMEOUT, wait_until
 
 NUM_WORDS, DIM = 7, 5
 
@@ -229,7 +229,28 @@ def test_training_when_all_are_required_gives_the_same_bits_for_every_order_of_a
     np.testing.assert_array_equal(*tables)
 
 
-@pytest.mark.slow
-def test_training_when_a_worker_is_slow_counts_what_it_sends_too_late(examples):
-    progress = Training(examples, settings(straggler=0.2)).run(seconds=1)
-    assert progress.steps > progress.stale > 0
+def test_training_when_a_worker_is_slow_counts_what_it_sends_too_late(examples, monkeypatch):
+    asleep, woken = threading.Event(), threading.Event()
+    gradients, straggle = model.gradients, Worker._straggle
+
+    def sleep_until_woken(worker):
+        if woken.is_set():
+            straggle(worker)  # Its second sleep lasts to the end of the training.
+        else:
+            asleep.set()
+            assert woken.wait(TIMEOUT)
+
+    def compute_once_it_sleeps(batch, rows):
+        assert asleep.wait(TIMEOUT)
+        return gradients(batch, rows)
+
+    def wake_after_three_steps(progress):
+        if progress.steps == 3:
+            woken.set()
+            wait_until(lambda: training.group.stats().stale, "a stale gradient")
+
+    monkeypatch.setattr(Worker, "_straggle", sleep_until_woken)
+    monkeypatch.setattr(model, "gradients", compute_once_it_sleeps)
+    training = Training(examples, settings(straggler=3600))
+    progress = training.run(num_pairs=20 * 128, on_step=wake_after_three_steps)
+    assert progress.steps > progress.stale == 1

@@ -24,6 +24,7 @@ from tests.support import (
     only_local,
     unchanged,
     wait_for_waiters,
+    wait_until,
 )
 
 
@@ -230,7 +231,8 @@ def test_async_take_that_times_out_keeps_nothing_of_its_caller(acc):
     async def steps():
         for _ in range(5):
             await step()
-        await asyncio.sleep(0.1)  # the threads that told them are through
+        # The threads that told them may hold the errors a little longer, and the loop must keep running meanwhile.
+        await asyncio.to_thread(wait_until, lambda: not any(batch() for batch in batches), "that all batches are freed")
         return [batch() for batch in batches]
 
     batches = []
