@@ -99,20 +99,34 @@ def test_folder_of_a_server_opens_and_pickled_handles_attach_to_it(release, tmp_
                 assert samples.drain(acc) == read(release, "rounds")[name], name
 
 
+def for_each_saved(*patterns):
+    files = sorted(file for pattern in patterns for file in Path(__file__).parent.glob(f"*/models/{pattern}"))
+    return pytest.mark.parametrize("file", files, ids=lambda file: f"{file.parts[-3]}-{file.stem}")
+
+
 @pytest.mark.frameworks
-@pytest.mark.parametrize("form", ["pickle", "states"])
-@pytest.mark.parametrize(
-    "file", sorted(Path(__file__).parent.glob("*/models/*-resumed.pt")), ids=lambda file: file.parts[-3] + file.stem
-)
-def test_saved_model_trains_on_as_it_did(file, form):
+@for_each_saved("*-pickle.pt", "*-states.pt", "*-folder")
+def test_saved_model_trains_on_as_it_did(file, tmp_path):
     torch, models = pytest.importorskip("torch"), pytest.importorskip("tests.released.models")
-    name = file.name.partition("-")[0]
-    saved = torch.load(file.with_name(f"{name}-{form}.pt"), weights_only=form == "states")
-    if form == "pickle":
-        model, optimizer, gradient = saved
-        assert gradient.rows.shape == (len(gradient.ids), 3)
+    name, form = file.stem.split("-")
+    model, optimizer = models.make(name)
+    if form == "folder":
+        assert gq.torch.load_checkpoint(shutil.copytree(file, tmp_path / "copy"), model, optimizer) == {"step": 5}
+    elif form == "states":
+        for one, state in zip((model, optimizer), torch.load(file), strict=True):
+            one.load_state_dict(state)
     else:
-        model, optimizer = models.make(name)
-        model.load_state_dict(saved[0])
-        optimizer.load_state_dict(saved[1])
-    torch.testing.assert_close(models.resume(model, optimizer), torch.load(file))
+        model, optimizer, gradient = torch.load(file, weights_only=False)
+        if name == "Adam":
+            assert gradient.shape == model.weight.shape
+        else:
+            assert gradient.rows.shape == (len(gradient.ids), 3)
+    torch.testing.assert_close(models.resume(model, optimizer), torch.load(file.with_name(f"{name}-resumed.pt")))
+
+
+@pytest.mark.frameworks
+@for_each_saved("frozen.pt")
+def test_frozen_model_predicts_what_it_did(file):
+    torch, models = pytest.importorskip("torch"), pytest.importorskip("tests.released.models")
+    frozen, predicted = torch.load(file, weights_only=False)
+    torch.testing.assert_close(models.predict(frozen, models.IDS[:, None]), predicted)
