@@ -1,0 +1,73 @@
+"""Run the tests of earlier releases against today's code. They are the largest body of old programs that we have.
+
+Each release has a file here with its commit and its known failures. Options that are not ours go to pytest.
+"""
+
+import argparse
+import shutil
+import subprocess
+import sys
+import tempfile
+import tomllib
+from pathlib import Path
+
+import pytest
+
+HERE = Path(__file__).parent
+ROOT = HERE.parents[2]
+RELEASES = sorted(file.stem for file in HERE.glob("*.toml"))
+
+EXPORTED = ["tests", "examples", "docs", "benchmarks", "pyproject.toml", "*.md"]
+"""The tests, and what they read. `src` is not among them, so they can import only today's package."""
+
+LEFT_OUT = [
+    # These test private modules, the build and the project's tools.
+    *("core", "fuzz", "install", "benchmarks", "test_site.py", "test_tiers.py"),
+    # Today's copy of this folder checks the same records.
+    "released",
+]
+NO_FRAMEWORK_FOLDERS = ["tests", "--ignore=tests/torch", "--ignore=tests/jax", "--ignore=tests/tensorflow"]
+GROUPS = [
+    ["tests/torch"],
+    [*NO_FRAMEWORK_FOLDERS, "-m", "not ray and not frameworks"],
+    ["tests", "--ignore=tests/torch", "-m", "frameworks"],
+    [*NO_FRAMEWORK_FOLDERS, "-m", "ray and not frameworks"],
+]
+"""Each group gets its own process, because a test that forks may deadlock beside the threads of JAX or Ray."""
+
+
+def export(release, folder):
+    """Write the tests of a release into a folder, with the plugin that knows their failures."""
+    listing = HERE / f"{release}.toml"
+    commit = tomllib.loads(listing.read_text())["commit"]
+    archive = subprocess.run(["git", "archive", commit, *EXPORTED], cwd=ROOT, stdout=subprocess.PIPE)
+    if archive.returncode:
+        sys.exit(f"The tests of {release} are in commit {commit}. Run this in a clone with the whole history.")
+    subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
+    shutil.copy(HERE / "known_failures.py", folder)
+    shutil.copy(listing, folder / "known_failures.toml")
+
+
+def run(release, groups, options):
+    """Run groups of a release's tests. Return whether some ran, and exactly the known ones failed."""
+    command = [sys.executable, "-m", "pytest", "-p", "known_failures", "--tier=ci", "--require-all"]
+    command += ["--continue-on-collection-errors", *(f"--ignore=tests/{name}" for name in LEFT_OUT)]
+    with tempfile.TemporaryDirectory(prefix=f"tests-{release}-") as folder:
+        export(release, Path(folder))
+        statuses = {subprocess.run([*command, *group, *options], cwd=folder).returncode for group in groups}
+    return statuses - {pytest.ExitCode.NO_TESTS_COLLECTED} == {pytest.ExitCode.OK}
+
+
+def main():
+    parser = argparse.ArgumentParser("python -m tests.released.old_tests", description=__doc__, allow_abbrev=False)
+    parser.add_argument("--release", choices=RELEASES, action="append", help="the default is all of them")
+    parser.add_argument("--only", nargs="+", metavar="PATH", help="files or tests, by their paths in the release")
+    arguments, options = parser.parse_known_args()
+    groups = [arguments.only] if arguments.only else GROUPS
+    failed = [release for release in arguments.release or RELEASES if not run(release, groups, options)]
+    if failed:
+        sys.exit(f"The tests of {' and '.join(failed)} failed. Mend the break, or correct the list in {HERE}.")
+
+
+if __name__ == "__main__":
+    main()

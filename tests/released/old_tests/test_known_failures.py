@@ -1,0 +1,31 @@
+"""The list of a release excuses the failures that it names, and nothing else."""
+
+import pytest
+
+from tests.released.old_tests import known_failures
+
+OLD_TESTS = """
+import pytest
+
+@pytest.mark.parametrize("n", [1, 2])
+def test_broken(n):
+    assert False
+
+def test_broken_no_more(): ...
+"""
+
+
+@pytest.mark.parametrize(
+    ("kind", "listed", "outcomes"),
+    [
+        ("fails", "test_old.py::test_broken", {"xfailed": 2, "passed": 1}),
+        ("fails", "test_old.py::test_broken[1]", {"xfailed": 1, "failed": 1, "passed": 1}),
+        ("fails", "test_old.py::test_broken_no_more", {"failed": 3}),
+        ("not_run", "test_old.py", {"xfailed": 3}),
+    ],
+)
+def test_exactly_the_listed_tests_must_fail(pytester, monkeypatch, kind, listed, outcomes):
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    pytester.makepyfile(test_old=OLD_TESTS)
+    pytester.makefile(".toml", known_failures=f'[[{kind}]]\nreason = "A private name."\ntests = ["{listed}"]')
+    pytester.runpytest_inprocess(plugins=[known_failures]).assert_outcomes(**outcomes)
