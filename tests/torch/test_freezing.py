@@ -1,6 +1,9 @@
 """A frozen model gives what the model gives in `eval()`, in PyTorch and in all that it is exported to."""
 
+import copy
 import itertools
+import pickle
+from pathlib import Path
 
 import pytest
 
@@ -114,14 +117,66 @@ def test_copy_is_plain_and_keeps_hooks_and_ties_but_does_not_follow_the_model():
     assert model.bag._forward_hooks and not frozen.bag._forward_hooks and model.fixed.weight.requires_grad
 
 
-def test_what_would_be_frozen_wrongly_is_refused():
-    class Doubled(gqt.KeyedEmbedding):
-        def forward(self, ids):
-            return 2 * super().forward(ids)
+class Scaled(gqt.KeyedEmbedding):
+    def __init__(self):
+        super().__init__(1)
+        self.assign([1, 2], [[10.0], [20.0]])
+        self.scale = nn.Parameter(torch.tensor(2.0))
+        self.frozen = False
 
+    def forward(self, ids):
+        return self.scale * super().forward(ids)
+
+    def or_default(self, ids):
+        return torch.where(self.contains(ids)[:, None], self(ids), self.weight.new_full((), len(self)))
+
+
+class Branching(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.user = Scaled()
+        self.tags = gqt.KeyedEmbeddingBag.from_pretrained([1], [[5.0]])
+
+    def forward(self, ids):
+        if isinstance(self.user, gqt.KeyedEmbedding) and type(self.tags) is gqt.KeyedEmbeddingBag:
+            return self.user.or_default(ids), self.tags(ids[:, None])
+        return ids, ids
+
+
+@pytest.mark.parametrize("way", ["eager", "trace", "strict export"])
+def test_k5_frozen_modules_keep_their_classes_and_methods(way):
+    frozen = pickle.loads(pickle.dumps(gqt.freeze(gqt.freeze(Branching()))))
+    served = exporting.WAYS[way](frozen, (torch.tensor([1, 1]),), None)
+    assert [one.ravel().tolist() for one in served(torch.tensor([2, 7, 1]))] == [[40, 2, 20], [0, 0, 5]]
+    assert frozen.user.frozen is False
+
+
+def test_k5_frozen_table_exports_its_rows_and_refuses_changes():
+    model = models.Model(evict_after=9)
+    models.train(model, gqt.optim.SGD(model.parameters(), 0.1), models.BATCHES)
+    frozen = gqt.freeze(model).user
+    with pytest.raises(gq.InvalidArgumentError, match="freeze it again"):
+        frozen.remove(IDS)
+    with pytest.raises(gq.InvalidArgumentError, match="freeze it again"):
+        frozen.assign(1, [1, 2, 3])
+    for since in None, 13:
+        models.assert_same(frozen.export_rows(since), model.user.export_rows(since))
+
+
+def test_frozen_model_that_0_4_0_has_pickled_gives_the_same_and_has_the_same_state_dict():
+    old = torch.load(Path(__file__).with_name("frozen-0.4.0.pt"), weights_only=False)
+    new = gqt.freeze(
+        nn.ModuleList(kind.from_pretrained([8, 9], [[0], [0]]) for kind in (gqt.KeyedEmbedding, gqt.KeyedEmbeddingBag))
+    )
+    new.load_state_dict(old.state_dict())
+    for user, tags in old, new:
+        assert (user([2, 3]).tolist(), tags([[1, 2]]).tolist(), len(user)) == ([[20], [0]], [[15]], 2)
+
+
+def test_what_would_be_frozen_wrongly_is_refused():
     group, params = gqt.make_parameters(model := Tables(), gq.optim.SGD())
     cases = {
-        "forward of its own": Doubled(1),
+        "ParameterList.0": nn.ParameterList([model.user.weight]),
         "on meta": gqt.KeyedEmbedding(1, device="meta"),
         "load_parameters": gqt.make_replica(model, params),
         r"torch\.nn\.Module": model.state_dict(),
@@ -132,10 +187,54 @@ def test_what_would_be_frozen_wrongly_is_refused():
                 gqt.freeze(given)
 
 
-@pytest.mark.parametrize("way", ["trace", "export", "onnx", "traced onnx"])
+@pytest.mark.parametrize("way", ["export", "onnx", "traced onnx"])
 def test_t3_exporting_a_keyed_table_names_freeze(way, tmp_path):
     table = gqt.KeyedEmbedding(1).eval()
     table.assign([1, 2], [[10.0], [20.0]])
     with pytest.raises(Exception, match=r"(?s)keyed table.*gq\.torch\.freeze"):
         exporting.WAYS[way](nn.Sequential(table).eval(), (torch.tensor([1, 1]),), tmp_path / "model")
     assert table(torch.tensor(2)).item() == 20
+
+
+@pytest.mark.filterwarnings("ignore:no signature found")
+def test_p5_trace_reads_the_live_table_for_other_ids_and_is_not_saved(tmp_path):
+    model = Tables().eval()
+    traced = torch.jit.trace(model, EXAMPLE)
+    model.empty.assign(IDS, torch.randn(20, 3))
+    for inputs in INPUTS:
+        models.assert_same(traced(*inputs), model(*inputs))
+    with pytest.raises(RuntimeError, match="FreezeTheModel"):
+        traced.save(tmp_path / "model")
+    with pytest.raises((RuntimeError, gq.InvalidArgumentError), match=r"Python method|freeze"):
+        torch.onnx.export(traced, EXAMPLE, tmp_path / "model", dynamo=False)
+
+
+def test_p5_trace_follows_contains_and_refuses_ids_that_it_cannot_follow():
+    model = Branching().eval()
+    assert torch.jit.trace(model, torch.tensor([1, 1]))(torch.tensor([7, 2]))[0].tolist() == [[2], [40]]
+    with pytest.raises(gq.InvalidArgumentError, match="ids as a tensor"):
+        torch.jit.trace(lambda ids: model.user([ids[0]]), IDS)
+
+
+def test_p5_trace_trains_like_its_model():
+    model = models.Model()
+    other = copy.deepcopy(model)
+    for one in torch.jit.trace(model, models.BATCHES[0]), other:
+        models.train(one, gqt.optim.SGD(one.parameters(), 0.1), models.BATCHES)
+    torch.testing.assert_close(model.state_dict(), other.state_dict())
+
+
+def test_p5_trace_of_a_table_in_parameters_reads_other_ids():
+    model = nn.Sequential(nn.Embedding(9, 2, sparse=True))
+    group, params = gqt.make_parameters(model, gq.optim.SGD())
+    with group, params:
+        traced = torch.jit.trace(gqt.make_replica(model, params), torch.tensor([1]))
+        models.assert_same(traced(torch.arange(9)), model[0].weight)
+
+
+@pytest.mark.frameworks
+def test_p5_tensorboard_draws_a_keyed_model(tmp_path):
+    with pytest.importorskip("torch.utils.tensorboard").SummaryWriter(tmp_path) as writer:
+        writer.add_graph(Tables(), EXAMPLE)
+    (events,) = tmp_path.iterdir()
+    assert b"KeyedEmbeddingBag[mean]" in events.read_bytes()

@@ -279,7 +279,7 @@ class Parameters:
 
         Args:
             name: the member.
-            ids: integers of any shape. They may repeat, or be absent already.
+            ids: integers of any shape, or a set or an iterator of them. They may repeat, or be absent already.
 
         Raises:
             InvalidArgumentError: the member is not keyed, the ids are no integers, or this handle only reads. Nothing
@@ -287,7 +287,7 @@ class Parameters:
         """
         store = self._open_store("remove")
         table = settings.check_keyed("remove", self._tables, name, "overwrite its rows with assign")
-        checked = settings.check_ids(f"remove: {name}", table, ids)
+        checked = settings.check_ids(f"remove: {name}", table, settings.listed(ids))
         with self._editing():
             store.remove(name, checked.ravel())
 

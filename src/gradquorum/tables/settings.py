@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Set, ValuesView
 from typing import Annotated, Any, Literal, NamedTuple
 
 import numpy as np
@@ -189,6 +189,13 @@ def check_ids(what: str, table: TableSpec, ids: Any) -> NDArray[np.int64]:
             "the ids to the rows of the table, or declare more rows; with SparseSpec(..., keyed=True) any id will do"
         )
     return found
+
+
+def listed(ids: object) -> object:
+    """Return a set, a dict's view or an iterator as a list. This is for calls in which the order does not matter."""
+    if isinstance(ids, Set | ValuesView | Iterator):
+        return list(ids)
+    return ids
 
 
 def check_rows(

@@ -11,9 +11,9 @@ from torch import Tensor, nn
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch.modules import Usage, check_model, survey
-from gradquorum.torch.nn.frozen import FrozenEmbedding, FrozenEmbeddingBag, FrozenTable
+from gradquorum.torch.nn.frozen_table import FrozenTable
 from gradquorum.torch.nn.fuse import HOOK_KEY
-from gradquorum.torch.nn.keyed import KeyedEmbedding, KeyedEmbeddingBag
+from gradquorum.torch.nn.keyed import AbstractKeyedEmbedding
 from gradquorum.torch.replicas.copying import copying
 from gradquorum.torch.weights.base import MemberWeight
 from gradquorum.torch.weights.keyed import KeyedWeight, is_keyed
@@ -27,14 +27,14 @@ def freeze(model: nn.Module) -> nn.Module:
 
     The copy gives what the model gives in `eval()`; bags may differ by rounding. `torch.export`, `torch.jit.trace` and
     `torch.onnx.export` take it, also with a variable batch size, and what they write runs without gradquorum. It is in
-    `eval()`, needs no gradients, and is neither fused nor sparsified.
+    `eval()`, needs no gradients, and is neither fused nor sparsified. Its modules keep their classes.
 
     Args:
         model: any module, also that of an open pool. The rows of its tables must fit into this process.
 
     Raises:
-        InvalidArgumentError: it cannot be copied, has a parameter without values, or has a subclass of a keyed
-            embedding with a `forward` of its own.
+        InvalidArgumentError: it cannot be copied, has a parameter without values, or has the weight of a keyed table in
+            another kind of module.
 
     Example:
         >>> import torch, gradquorum as gq
@@ -45,25 +45,20 @@ def freeze(model: nn.Module) -> nn.Module:
     """
     check_model(model)
     memo: dict[int, object] = {}
-    keyed: list[tuple[nn.Module, nn.Module, FrozenTable]] = []
+    keyed: list[tuple[AbstractKeyedEmbedding, FrozenTable]] = []
     for usage in survey(model):
         _check_has_values(usage)
         weight = usage.weight
         if is_keyed(weight):
             table = FrozenTable(cast(AbstractTableWeight, weight).export_rows(None)).to(weight.device, weight.dtype)
             memo[id(weight)] = nn.Parameter(table.rows[:0].clone())
-            for module, _ in usage.owners:
-                stand_in = _stand_in(usage.name, module)
-                memo[id(module)] = stand_in
-                keyed.append((module, stand_in, table))
+            keyed += [(module, table) for module in _keyed_owners(usage)]
         elif isinstance(weight, (ShardedWeight, SparsifiedWeight)):
             memo[id(weight)] = nn.Parameter(_copy_of_values(weight))
     with copying(model, memo, {}):
         frozen = copy.deepcopy(model, memo)
-        for module, stand_in, table in keyed:
-            vars(stand_in).update(copy.deepcopy(module.__getstate__(), memo))
-            del stand_in.weight
-            stand_in.frozen = table
+        for module, table in keyed:
+            copy.deepcopy(module, memo)._use_frozen_table(table)  # noqa: SLF001
     for module in frozen.modules():
         for hooks in _compat.call_hooks(module):
             if HOOK_KEY in hooks:
@@ -87,16 +82,16 @@ def _check_has_values(usage: Usage) -> None:
         )
 
 
-def _stand_in(name: str, module: nn.Module) -> nn.Module:
-    forward = getattr(module.forward, "__func__", None)
-    if forward is KeyedEmbedding.forward:
-        return FrozenEmbedding()
-    if forward is KeyedEmbeddingBag.forward:
-        return FrozenEmbeddingBag()
-    raise InvalidArgumentError(
-        f"model: {name}: expected a plain keyed embedding, got a {type(module).__name__} with a forward of its own; "
-        "move that code to a module around the embedding"
-    )
+def _keyed_owners(usage: Usage) -> list[AbstractKeyedEmbedding]:
+    owners = []
+    for module, attribute in usage.owners:
+        if not isinstance(module, AbstractKeyedEmbedding) or attribute != "weight":
+            raise InvalidArgumentError(
+                f"model: {usage.name}: expected a keyed table only as the weight of keyed embeddings, got it as "
+                f"{type(module).__name__}.{attribute}; keep the embedding there, and not its weight"
+            )
+        owners.append(module)
+    return owners
 
 
 def _copy_of_values(weight: Tensor) -> Tensor:

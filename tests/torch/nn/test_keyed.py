@@ -351,3 +351,16 @@ def test_t6_damaged_state_of_an_optimizer_is_refused_and_changes_nothing(kind):
         with pytest.raises(gq.InvalidArgumentError, match=r"state\[0\]: \w+: expected"):
             optimizer.load_state_dict(saved | {"state": {0: state}})
         assert_same(optimizer.state_dict(), saved)
+
+
+@pytest.mark.parametrize("collect", [set, frozenset, iter, lambda ids: dict.fromkeys(ids).keys()])
+def test_k6_remove_takes_ids_without_an_order(collect):
+    table = gqt.KeyedEmbedding.from_pretrained([1, 2, -1], torch.ones(3, 1), freeze=False)
+    group, params = gqt.make_parameters(table, gq.optim.SGD())
+    with group, params:
+        for ids in [], [1, 2**64 - 1]:
+            table.remove(collect(ids))
+            params.remove("weight", collect(ids))
+        with pytest.raises(gq.InvalidDTypeError, match="expected integers"):
+            table.remove(collect([2, 0.5]))
+        assert table.export_rows().ids.tolist() == params.export_rows("weight").ids.tolist() == [2]

@@ -1,178 +1,21 @@
-"""What `freeze` puts in place of keyed embeddings: ascending ids, their rows, and only PyTorch's own operations.
-
-While a graph is recorded they do without `searchsorted` and `embedding_bag`, for which ONNX has no operators.
-"""
+"""The classes that pickles of frozen models from 0.4.0 name. Today a frozen module keeps its own class."""
 
 from __future__ import annotations
 
-import math
-from typing import Any
+from gradquorum.torch.nn.frozen_table import FrozenTable
+from gradquorum.torch.nn.keyed import AbstractKeyedEmbedding as AbstractFrozenEmbedding
+from gradquorum.torch.nn.keyed import KeyedEmbedding, KeyedEmbeddingBag
 
-import numpy as np
-import torch
-from torch import Tensor, nn
-from torch.nn import functional
-
-from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
-from gradquorum.core.inputs.arrays import as_index_vector
-from gradquorum.tables.keyed import KeyedRows
-from gradquorum.torch.weights.lookups import check_bounds, flatten_jagged
-
-# The first two rows are zeros. Their id is the least of all, so a search always ends at or after them.
-_PADDING = 0
-_UNKNOWN = 1
-_NUM_RESERVED = 2
+__all__ = ["AbstractFrozenEmbedding", "FrozenEmbedding", "FrozenEmbeddingBag", "FrozenTable"]
 
 
-class FrozenTable(nn.Module):
-    """The rows of a keyed table as buffers. Tied embeddings share one."""
+class FrozenEmbedding(KeyedEmbedding):
+    """A frozen `KeyedEmbedding`."""
 
-    ids: Tensor
-    rows: Tensor
-
-    def __init__(self, found: KeyedRows) -> None:
-        super().__init__()
-        self.num_rows = len(found.ids)
-        ids = np.concatenate([np.full(_NUM_RESERVED, np.iinfo(np.int64).min), found.ids])
-        self.register_buffer("ids", torch.from_numpy(ids))
-        self.register_buffer("rows", torch.from_numpy(np.pad(found.rows, ((_NUM_RESERVED, 0), (0, 0)))))
-
-    def forward(self, input: Tensor, padding_idx: int | None = None) -> Tensor:
-        """Return the place of each id in `rows`."""
-        ids = _as_integers(input).to(self.ids.device)
-        places = self._last_at_most(ids)
-        places = places.masked_fill(self.ids[places] != ids, _UNKNOWN)
-        if padding_idx is not None:
-            places = places.masked_fill(ids == padding_idx, _PADDING)
-        return places
-
-    def _last_at_most(self, ids: Tensor) -> Tensor:
-        if not _is_recording():
-            return torch.searchsorted(self.ids, ids.contiguous(), right=True) - 1
-        # This binary search takes the same number of steps for every id, so the graph needs no loop.
-        flat = ids.reshape(-1)
-        places = torch.full_like(flat, _UNKNOWN)
-        num_candidates = 1 + self.num_rows
-        while half := num_candidates // 2:
-            middles = places + half
-            places = torch.where(self.ids.index_select(0, middles) <= flat, middles, places)
-            num_candidates -= half
-        return places.reshape(ids.shape)
-
-    def extra_repr(self) -> str:
-        """Give the number of ids."""
-        return f"{self.num_rows} ids"
+    _frozen_name = "frozen"
 
 
-class AbstractFrozenEmbedding(nn.Module):
-    """Base of the frozen modules. `freeze` gives one the attributes and hooks of its keyed module."""
+class FrozenEmbeddingBag(KeyedEmbeddingBag):
+    """A frozen `KeyedEmbeddingBag`."""
 
-    frozen: FrozenTable
-    padding_idx: int | None
-
-    def __len__(self) -> int:
-        """Return the number of ids that have a row."""
-        return self.frozen.num_rows
-
-    def __bool__(self) -> bool:
-        """Return True, as for any module, also if the table is empty."""
-        return True
-
-    def __contains__(self, id_: int) -> bool:
-        """Tell whether an id has a row."""
-        return bool(self.frozen(id_) > _UNKNOWN)
-
-    @property
-    def weight(self) -> Tensor:
-        """An empty tensor `[0, dim]`, for code that asks an embedding's weight for its dtype or device."""
-        return self.frozen.rows[:0]
-
-    def contains(self, ids: Tensor) -> Tensor:
-        """Tell for each id whether it has a row."""
-        places: Tensor = self.frozen(ids)
-        return places > _UNKNOWN
-
-
-class FrozenEmbedding(AbstractFrozenEmbedding):
-    """Gives what its `KeyedEmbedding` gave in `eval()`."""
-
-    def forward(self, input: Tensor) -> Tensor:
-        """Return the rows of ids of any shape, `[*input.shape, dim]`."""
-        if getattr(input, "is_nested", False):
-            nested: Any = input
-            values = self.forward(nested.values())
-            return torch.nested.nested_tensor_from_jagged(values, nested.offsets(), nested.lengths())
-        return functional.embedding(self.frozen(input, self.padding_idx), self.frozen.rows)
-
-
-class FrozenEmbeddingBag(AbstractFrozenEmbedding):
-    """Gives what its `KeyedEmbeddingBag` gave in `eval()`."""
-
-    mode: str
-    include_last_offset: bool
-
-    def forward(self, input: Tensor, offsets: Tensor | None = None, per_sample_weights: Tensor | None = None) -> Tensor:
-        """Return one row for each bag, `[bags, dim]`. The arguments are those of `EmbeddingBag.forward`."""
-        if getattr(input, "is_nested", False):
-            input, offsets, per_sample_weights = flatten_jagged("frozen table", input, offsets, per_sample_weights)
-            if not self.include_last_offset:
-                offsets = offsets[:-1]
-        places = self.frozen(input, self.padding_idx)
-        rows = self.frozen.rows
-        factors = None
-        if per_sample_weights is not None:
-            if self.mode != "sum":
-                raise InvalidArgumentError(f"per_sample_weights: expected mode='sum', got mode={self.mode!r}")
-            factors = per_sample_weights.to(rows).reshape(-1)
-        if _is_recording():
-            return self._pool(places.reshape(-1), self._starts(places, offsets), factors)
-        bounds = check_bounds("frozen table", np.broadcast_to(0, places.shape), offsets, self.include_last_offset)
-        starts = torch.from_numpy(bounds[:-1]).to(rows.device)
-        return functional.embedding_bag(
-            places.reshape(-1), rows, starts, mode=self.mode, per_sample_weights=factors, padding_idx=_PADDING
-        )
-
-    def _starts(self, places: Tensor, offsets: Tensor | None) -> Tensor:
-        """Return where each bag begins among the flattened ids."""
-        if places.ndim == 2 and offsets is None:
-            return torch.arange(places.shape[0], device=places.device) * places.shape[1]
-        if places.ndim != 1 or offsets is None:
-            raise InvalidArgumentError(
-                f"frozen table: expected ids [bags, size] without offsets, or ids [n] with offsets, got {places.shape}"
-            )
-        if self.include_last_offset:
-            return _as_integers(offsets)[:-1]
-        return _as_integers(offsets)
-
-    def _pool(self, places: Tensor, starts: Tensor, factors: Tensor | None) -> Tensor:
-        """Do what `embedding_bag` does, by gathering and scattering."""
-        # An id's bag is the last one that has begun at its position. Empty bags may begin after the last id.
-        num_begun = places.new_zeros(places.shape[0] + 1).scatter_add(0, starts, torch.ones_like(starts)).cumsum(0)
-        bags = num_begun[:-1] - 1
-        is_padding = places == _PADDING
-        sizes = torch.zeros_like(starts).scatter_add(0, bags, (~is_padding).long())[:, None]
-        rows = functional.embedding(places, self.frozen.rows)
-        if factors is not None:
-            rows = rows * factors.masked_fill(is_padding, 0)[:, None]
-        targets = bags[:, None].expand_as(rows)
-        zeros = rows.new_zeros(starts.shape[0], rows.shape[1])
-        if self.mode == "max":
-            rows = rows.masked_fill(is_padding[:, None], -math.inf)
-            return (zeros - math.inf).scatter_reduce(0, targets, rows, "amax").masked_fill(sizes == 0, 0)
-        sums = zeros.scatter_add(0, targets, rows)
-        if self.mode == "mean":
-            return sums / sizes.clamp(min=1).to(sums.dtype)
-        return sums
-
-
-def _is_recording() -> bool:
-    return torch.compiler.is_compiling() or bool(torch.jit.is_tracing())
-
-
-def _as_integers(given: object) -> Tensor:
-    """Return integers as int64. uint64 keeps its bits."""
-    if not isinstance(given, Tensor):
-        return torch.from_numpy(as_index_vector(given, keyed=True))
-    if given.is_floating_point() or given.is_complex() or given.dtype is torch.bool:
-        raise InvalidDTypeError(f"frozen table: expected integers, got {given.dtype}")
-    return given.long()
+    _frozen_name = "frozen"

@@ -14,12 +14,13 @@ from gradquorum.core.inputs.arguments import check_count
 from gradquorum.core.inputs.arrays import as_integer, as_values
 from gradquorum.tables.initializers import Initializer, Uniform
 from gradquorum.tables.keyed import KeyedRows
-from gradquorum.tables.settings import Keying, TableSpec
+from gradquorum.tables.settings import Keying, TableSpec, listed
 from gradquorum.torch import _compat
 from gradquorum.torch.nn.embeddings import AbstractEmbedding, check_mode
+from gradquorum.torch.nn.frozen_table import FrozenTable
 from gradquorum.torch.tensors import DTYPES, not_compiled
 from gradquorum.torch.weights.keyed import KeyedWeight
-from gradquorum.torch.weights.lookups import embed, embed_bags
+from gradquorum.torch.weights.lookups import contains, embed, embed_bags
 from gradquorum.torch.weights.module_table import STATE_KEYS, ModuleTable
 
 P = ParamSpec("P")
@@ -45,6 +46,9 @@ def _refusing_size(constructor: Callable[P, None]) -> Callable[P, None]:
 
 class AbstractKeyedEmbedding(AbstractEmbedding):
     """Base of the modules with a keyed table. It is their own, unless they are in a replica or in a pool on Ray."""
+
+    _frozen_name: str | None = None
+    """In a copy from `freeze`: the name of the `FrozenTable` that the module has in place of its weight."""
 
     @classmethod
     def from_pretrained(cls, ids: Any, rows: Any, *, freeze: bool = True, **options: Any) -> Self:
@@ -78,10 +82,14 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
 
     def contains(self, ids: Any) -> torch.Tensor:
         """Tell for ids of any shape whether each has a row now, as bools. One that waits for admission has none."""
-        return torch.from_numpy(self.weight.contains(self.weight.check_ids(ids))).to(self.weight.device)
+        if frozen := self._frozen_table():
+            return frozen.contains(ids)
+        return contains(self.weight, ids)
 
     def __len__(self) -> int:
         """Return the number of ids that have a row now."""
+        if frozen := self._frozen_table():
+            return frozen.num_rows
         return self.weight.num_rows()
 
     def __bool__(self) -> bool:
@@ -89,7 +97,9 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
         return True
 
     def __getattr__(self, name: str) -> Any:
-        """Explain the failure of a loader that takes the keys of a `state_dict` for attributes."""
+        """Give a frozen module an empty weight. Explain why the keys of a `state_dict` are no attributes."""
+        if name == "weight" and (frozen := self._frozen_table()):
+            return frozen.rows[:0]
         try:
             return super().__getattr__(name)
         except AttributeError as error:
@@ -108,7 +118,8 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
             since: the `clock` of the last export, for only the rows whose last update is at least that; None for all.
                 After a `load_state_dict`, export all.
         """
-        return self.weight.export_rows(None if since is None else as_integer("since", since))
+        table = self._frozen_table() or self.weight
+        return table.export_rows(None if since is None else as_integer("since", since))
 
     def assign(self, ids: Any, rows: Any) -> None:
         """Set rows, as for a warm start. The ids are admitted at once, and their age begins anew.
@@ -120,6 +131,7 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
         Raises:
             InvalidArgumentError: the arguments do not fit the table. Nothing has changed.
         """
+        self._check_not_frozen("assign")
         self.weight.assign(ids, rows)
 
     def remove(self, ids: Any) -> None:
@@ -128,12 +140,13 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
         An id that a later step holds begins anew. Checkpoints and exports from before still have the ids.
 
         Args:
-            ids: integers of any shape. They may repeat, or be absent already.
+            ids: integers of any shape, or a set or an iterator of them. They may repeat, or be absent already.
 
         Raises:
             InvalidArgumentError: the ids are no integers. Nothing has changed.
         """
-        self.weight.remove(self.weight.check_ids(ids))
+        self._check_not_frozen("remove")
+        self.weight.remove(self.weight.check_ids(listed(ids)))
 
     def extra_repr(self) -> str:
         """Describe the table and the options."""
@@ -143,11 +156,36 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
         given = [f"{name}={value!r}" for name, value in options.items() if value is not None]
         return ", ".join([str(self.embedding_dim), *given])
 
+    def _use_frozen_table(self, table: FrozenTable) -> None:
+        """Give up the weight. The module keeps its class, on which the model's code may depend."""
+        name = "frozen"
+        while hasattr(self, name):  # A subclass may have its own use for the word.
+            name += "_"
+        del self.weight
+        self.add_module(name, table)
+        self._frozen_name = name
+
+    def _frozen_table(self) -> FrozenTable | None:
+        if self._frozen_name is None:
+            return None
+        table: FrozenTable = getattr(self, self._frozen_name)
+        return table
+
+    def _check_not_frozen(self, what: str) -> None:
+        if self._frozen_table():
+            raise InvalidArgumentError(
+                f"{what}: expected a table that can change, got a copy from gq.torch.freeze; change the model, and "
+                "freeze it again"
+            )
+
     def _is_left_out(self) -> bool:
         """Tell whether a `state_dict` has only a tensor on ``meta`` for the table."""
         return self.weight.is_meta or getattr(self.weight, "passes_for_meta", False)
 
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
+        if self._frozen_table():
+            super(AbstractEmbedding, self)._save_to_state_dict(destination, prefix, keep_vars)
+            return
         if self._is_left_out():
             destination[prefix + "weight"] = self.weight
             if not keep_vars:
@@ -161,6 +199,11 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
     def _load_from_state_dict(
         self, state: Any, prefix: str, metadata: Any, strict: bool, missing: Any, unexpected: list[str], errors: Any
     ) -> None:
+        if self._frozen_table():
+            super(AbstractEmbedding, self)._load_from_state_dict(
+                state, prefix, metadata, strict, missing, unexpected, errors
+            )
+            return
         rows = state.get(prefix + "weight")
         if self._is_left_out() and (rows is None or rows.is_meta):
             return
@@ -232,9 +275,14 @@ class KeyedEmbedding(AbstractKeyedEmbedding):
     ) -> None:
         super().__init__(_new_weight(embedding_dim, init, seed, admit_after, evict_after, dtype, device), padding_idx)
 
-    @not_compiled
     def forward(self, input: Any) -> Any:
         """Return the rows of integer ids of any shape, `[*input.shape, dim]`. uint64 means the same bits as int64."""
+        if frozen := self._frozen_table():
+            return frozen.embed(input, self.padding_idx)
+        return self._embed_from_weight(input)
+
+    @not_compiled
+    def _embed_from_weight(self, input: object) -> Any:
         return embed(self.weight, input, self.padding_idx, self.training)
 
 
@@ -269,9 +317,15 @@ class KeyedEmbeddingBag(AbstractKeyedEmbedding):
         super().__init__(_new_weight(embedding_dim, init, seed, admit_after, evict_after, dtype, device), padding_idx)
         self.mode, self.include_last_offset = check_mode(mode), include_last_offset
 
-    @not_compiled
     def forward(self, input: Any, offsets: Any = None, per_sample_weights: Any = None) -> Any:
         """Return one row for each bag, `[bags, dim]`. The arguments are those of `EmbeddingBag.forward`."""
+        options = self.mode, self.include_last_offset, self.padding_idx
+        if frozen := self._frozen_table():
+            return frozen.embed_bags(input, offsets, per_sample_weights, *options)
+        return self._embed_from_weight(input, offsets, per_sample_weights)
+
+    @not_compiled
+    def _embed_from_weight(self, input: object, offsets: object, per_sample_weights: torch.Tensor | None) -> Any:
         options = self.mode, self.include_last_offset, self.padding_idx, self.training
         return embed_bags(self.weight, input, offsets, per_sample_weights, *options)
 

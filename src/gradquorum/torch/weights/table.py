@@ -85,11 +85,6 @@ class AbstractTableWeight(MemberWeight):
 
     def check_ids(self, ids: Any) -> NDArray[np.int64]:
         """Return a private copy of ids of any shape, all of which are rows of the table."""
-        if torch.jit.is_tracing():  # The trace would hold the rows of these ids as a constant.
-            raise InvalidArgumentError(
-                f"{self.member}: expected an ordinary call, got one that is being traced, and a trace cannot follow "
-                "the lookups of this table; trace gq.torch.freeze(model)"
-            )
         if getattr(ids, "is_nested", False):
             raise InvalidArgumentError(f"{self.member}: expected ids, got a nested tensor; give its values and offsets")
         return check_ids(self.member, self.table, ids)
