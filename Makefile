@@ -10,6 +10,7 @@ BENCH_ARGS ?=
 FUZZ_SECONDS ?= 30
 GUARD_ARGS ?=
 PYTEST_ARGS ?=
+RELEASE :=
 
 # Tests are spread over the cores, but no more than eight: each process has a server of its own. In one: PYTEST_ARGS="-n 0".
 PYTEST_SPREAD := --numprocesses auto --maxprocesses 8 --dist worksteal
@@ -20,8 +21,8 @@ SHELL := /bin/sh
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
-.PHONY: help demo tutorial test test-slow test-frameworks test-ray test-newest test-oldest test-dist test-all lint bench \
-        soak soak-plain soak-frameworks soak-ray soak-sanitize sanitize sanitize-cpp sanitize-python fuzz guard \
+.PHONY: help demo tutorial test test-core test-torch test-slow test-frameworks test-ray test-newest test-oldest test-dist test-all lint bench \
+        soak soak-plain soak-frameworks soak-ray soak-released soak-sanitize sanitize sanitize-cpp sanitize-python fuzz guard \
         accept-instructions docs dist build-main build-all build-newest build-fuzzers build-sanitized build-dist clean FORCE
 
 MAIN := .venv
@@ -116,11 +117,11 @@ $(OLDEST_PYTHON):
 	$(CONDA_CREATE) python=$$($(PYTHON) -c 'import sysconfig; print(sysconfig.get_python_version())') \
 	  "pytorch==$(call oldest,torch)[build=cpu_generic*]"
 
-# The group `models` is installed without its pin of PyTorch.
+# The group `models` is installed without the group `torch` that it includes.
 $(OLDEST)/.frameworks: $(OLDEST)/.group-test
 	@echo "make: installing Ray $(call oldest,ray) and the models into $(@D)"
 	@$(@D)/bin/python -c 'import tomllib; models = tomllib.load(open("pyproject.toml", "rb"))["dependency-groups"]["models"]; \
-	print(*(one for one in models if not one.startswith("torch==")), sep="\n")' > $(@D)/models.txt
+	print(*(one for one in models if isinstance(one, str)), sep="\n")' > $(@D)/models.txt
 	@$(PIP_INSTALL) torch==$(call oldest,torch) ray==$(call oldest,ray) --requirement $(@D)/models.txt && touch $@
 
 define group_rule
@@ -128,7 +129,7 @@ $(1)/.group-$(2): $(1)/.package pyproject.toml
 	@echo "make: installing the $(2) tools into $$(@D)"
 	@$$(PIP_INSTALL) --group $(2) && touch $$@
 endef
-$(foreach venv,$(VENVS),$(foreach group,lint test frameworks models rivals ray tutorial docs dist,$(eval $(call group_rule,$(venv),$(group)))))
+$(foreach venv,$(VENVS),$(foreach group,lint test torch frameworks models rivals ray tutorial docs dist,$(eval $(call group_rule,$(venv),$(group)))))
 
 # --- what people run --------------------------------------------------------------------------------------------------
 
@@ -164,24 +165,33 @@ NO_FRAMEWORK_FOLDERS := tests $(addprefix --ignore=,tests/jax tests/tensorflow t
 PLAIN_TESTS := $(NO_FRAMEWORK_FOLDERS) -m "not ray and not frameworks"
 SLOW_TESTS := $(NO_FRAMEWORK_FOLDERS) -m "not ray and not frameworks and not quick"
 FRAMEWORK_TESTS := tests -m frameworks
+SLOW_FRAMEWORK_TESTS := tests -m "frameworks and not quick"
 RAY_TESTS := $(NO_FRAMEWORK_FOLDERS) -m "ray and not frameworks"
 ALL_INSTALLED := $(ALL)/.group-test $(ALL)/.group-frameworks $(ALL)/.group-models $(ALL)/.group-ray $(ALL)/.group-tutorial
 
-test: $(MAIN)/.group-test ## the quick tests, under 90 seconds on two cores
+test: test-core test-torch ## the quick tests: the next two
+	@echo "make test: everything passed."
+
+test-core: $(MAIN)/.group-test ## the quick tests without any framework, about 90 seconds on two cores
 	$(call check_engine,$(MAIN)/bin/python)
 	$(MAIN)/bin/python $(PYTEST) $(PLAIN_TESTS) $(PYTEST_ARGS)
-	@echo "make test: everything passed."
+	@echo "make test-core: everything passed."
+
+test-torch: $(ALL)/.group-test $(ALL)/.group-torch ## the quick tests with PyTorch, about a minute
+	$(call check_engine,$(ALL)/bin/python)
+	$(ALL)/bin/python $(PYTEST) tests/torch $(PYTEST_ARGS)
+	@echo "make test-torch: everything passed."
 
 test-slow: $(MAIN)/.group-test build-fuzzers ## the slow tests: installs, fuzzing, examples, killed processes (needs clang)
 	$(call check_engine,$(MAIN)/bin/python)
 	$(MAIN)/bin/python $(PYTEST) --tier ci --require-all $(SLOW_TESTS) $(PYTEST_ARGS)
 	@echo "make test-slow: everything passed."
 
-# PyTorch's idle threads would spin on the cores that the other processes of the tests need. The soak lets them.
-test-frameworks test-oldest: export OMP_WAIT_POLICY := passive
-test-frameworks: $(ALL_INSTALLED) ## the tests with PyTorch, JAX and TensorFlow (needs wordnet-base)
+# PyTorch's idle threads would spin on the cores that the other processes of the tests need. soak-frameworks lets them.
+test-torch test-frameworks test-oldest soak-released: export OMP_WAIT_POLICY := passive
+test-frameworks: $(ALL_INSTALLED) ## the other tests with PyTorch, and those with JAX and TensorFlow (needs wordnet-base)
 	$(call check_engine,$(ALL)/bin/python)
-	$(ALL)/bin/python $(PYTEST) --tier ci --require-all $(FRAMEWORK_TESTS) $(PYTEST_ARGS)
+	$(ALL)/bin/python $(PYTEST) --tier ci --require-all $(SLOW_FRAMEWORK_TESTS) $(PYTEST_ARGS)
 	@echo "make test-frameworks: everything passed."
 
 test-ray: $(ALL_INSTALLED) ## the tests on Ray
@@ -206,7 +216,7 @@ test-oldest: $(OLDEST)/.frameworks ## the tests of PyTorch on the oldest PyTorch
 test-all: test test-slow test-frameworks test-ray guard ## test, test-slow, test-frameworks, test-ray and guard
 	@echo "make test-all: everything passed."
 
-soak: soak-plain soak-frameworks soak-ray soak-sanitize test-oldest guard ## the next four, test-oldest and guard; before a release
+soak: soak-plain soak-frameworks soak-ray soak-released soak-sanitize test-oldest guard ## the next five, test-oldest and guard; before a release
 	@echo "make soak: everything passed."
 
 # $(1): the tests to run in the soak tier.
@@ -215,14 +225,18 @@ define soak_tests
 	$(ALL)/bin/python $(PYTEST) --tier soak --require-all $(1) $(PYTEST_ARGS)
 endef
 
-soak-plain: $(ALL_INSTALLED) build-fuzzers ## every case of test and test-slow, with the long loops
+soak-plain: $(ALL_INSTALLED) build-fuzzers ## every case of test-core and test-slow, with the long loops
 	$(call soak_tests,$(PLAIN_TESTS))
 
-soak-frameworks: $(ALL_INSTALLED) ## every case of test-frameworks, and the long trainings
+soak-frameworks: $(ALL_INSTALLED) ## every case of test-torch and test-frameworks, and the long trainings
 	$(call soak_tests,$(FRAMEWORK_TESTS))
 
 soak-ray: $(ALL_INSTALLED) ## every case of test-ray, and the random kills
 	$(call soak_tests,$(RAY_TESTS))
+
+soak-released: $(ALL_INSTALLED) ## the tests of earlier releases on today's code (RELEASE=0.3.0 for one; needs git's history)
+	$(call check_engine,$(ALL)/bin/python)
+	$(ALL)/bin/python -m tests.released.old_tests $(addprefix --release=,$(RELEASE)) $(PYTEST_SPREAD) $(PYTEST_ARGS)
 
 soak-sanitize: $(MAIN)/.package $(SANITIZED)/.group-test ## more tests under the sanitizers
 	$(call check_engine,$(INSTRUMENTED))

@@ -36,7 +36,18 @@ def test_long(): ...
 @pytest.fixture
 def suite(pytester, monkeypatch):
     monkeypatch.setattr(tiers, "DEFAULT_ENGINE", "native")
-    markers = ["arithmetic", "one_case", "quick", "ray", "reference", "slow", "soak", "soak_only", "timeout"]
+    markers = [
+        "arithmetic",
+        "frameworks",
+        "one_case",
+        "quick",
+        "ray",
+        "reference",
+        "slow",
+        "soak",
+        "soak_only",
+        "timeout",
+    ]
     pytester.makeini("[pytest]\nmarkers =\n" + "".join(f"    {name}\n" for name in markers))
     pytester.makepyfile(test_matrix=MATRIX)
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
@@ -82,6 +93,28 @@ def test_later_stages_run_exactly_what_the_quick_tier_left(suite):
         collect(suite) + collect(suite, "--slow", "-m", "not quick and not ray") + collect(suite, "--slow", "-mray")
     )
     assert sorted(stages) == sorted(collect(suite, "--tier", "ci"))
+
+
+def test_quick_tier_has_the_plain_tests_of_the_chosen_pytorch_files_and_ci_the_rest(suite, monkeypatch):
+    chosen = """
+        import pytest
+
+        def test_plain(): ...
+
+        @pytest.mark.slow
+        def test_slow(): ...
+
+        def test_library():
+            pytest.importorskip("lightning")
+        """
+    other = "print('imported')\ndef test_other(): ..."
+    file = suite.makepyfile(**{"adapter/test_chosen": chosen, "adapter/test_other": other})
+    monkeypatch.setattr(tiers, "TORCH_FOLDER", file.parent)
+    monkeypatch.setattr(tiers, "FRAMEWORK_FOLDERS", [file.parent])
+    monkeypatch.setattr(tiers, "QUICK_TORCH_FILES", {file})
+    assert collect(suite, "adapter") == ["test_plain"]
+    run(suite, "adapter", "-s").stdout.no_fnmatch_line("*imported*")
+    assert collect(suite, "--slow", "-m", "frameworks and not quick") == ["test_slow", "test_library", "test_other"]
 
 
 @pytest.mark.parametrize(("tier", "expected"), [("quick", 100), ("ci", 100), ("soak", 1000)])

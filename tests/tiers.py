@@ -1,7 +1,7 @@
 """Pytest plugin that sorts every test case into one of three tiers.
 
-    quick   `make test`
-    ci      `make test-all`: cases marked `slow`, `frameworks` or `ray`
+    quick   `make test`: cases that need no framework, and those of `QUICK_TORCH_FILES`
+    ci      `make test-all`: cases marked `slow` or `ray`, and the other ones marked `frameworks`
     soak    `make soak`: cases marked `soak` or `soak_only`, and the rest of the matrix of targets and engines
 
 `--tier NAME` runs that tier and those before it. A test that takes `target` runs before the soak tier like this:
@@ -14,6 +14,9 @@ A test marked `one_case` runs one case for each target before the soak tier.
 """
 
 import collections
+import functools
+import inspect
+import re
 import zlib
 from pathlib import Path
 
@@ -25,8 +28,27 @@ TIERS = QUICK, CI, SOAK = ("quick", "ci", "soak")
 DEFAULT_ENGINE = available_engines()[-1]
 FRAMEWORK_FOLDERS = [Path(__file__).with_name(name) for name in ("jax", "tensorflow", "torch")]
 
+TORCH_FOLDER = Path(__file__).with_name("torch")
+QUICK_TORCH_FILES = {
+    TORCH_FOLDER / "nn/test_fuse.py",
+    TORCH_FOLDER / "nn/test_keyed.py",
+    TORCH_FOLDER / "nn/test_sparsify.py",
+    TORCH_FOLDER / "optim/test_adam.py",
+    TORCH_FOLDER / "optim/test_optim.py",
+    TORCH_FOLDER / "test_checkpoints.py",
+    TORCH_FOLDER / "test_readme.py",
+    TORCH_FOLDER / "weights/test_same_results.py",
+}
+"""The tests of what the README offers. Together they take about a minute on two cores."""
+
+BEYOND_TORCH = re.compile(r"torch\.compile|importorskip|pykeen|onnx|tensorboard")
+"""A test with one of these in its source is not quick: it compiles, or needs a library that `make test` lacks."""
+
 IN_PROCESS = {"round_of", "GatedMerges", "reducer_class", "clock", "growth", "_fail_allocation_after"}
 """Helpers that look into the process of a round, or stop its merges or its clock. None of them reaches an actor."""
+
+
+_source_of = functools.cache(inspect.getsource)
 
 
 def _param(case, name, default):
@@ -76,6 +98,14 @@ def _one_of_each(cases):
     return [group[zlib.crc32(name.encode()) % len(group)] for name, group in groups.items()]
 
 
+def _is_quick(case):
+    if _is_marked(case, "slow", "ray"):
+        return False
+    if case.path in QUICK_TORCH_FILES:
+        return not BEYOND_TORCH.search(_source_of(case.function))
+    return not _is_marked(case, "frameworks")
+
+
 def assign_tiers(cases):
     """Return the tier of each case."""
     tiers = dict.fromkeys(cases, SOAK)
@@ -92,7 +122,7 @@ def assign_tiers(cases):
         else:
             whole.append(case)
     for case in whole + _one_of_each(costly):
-        tiers[case] = CI if _is_marked(case, "slow", "frameworks", "ray") else QUICK
+        tiers[case] = QUICK if _is_quick(case) else CI
     for case in _one_of_each(reference):
         tiers[case] = CI
     return tiers
@@ -107,6 +137,14 @@ def missing_from_ci(tiers):
 def pytest_addoption(parser):
     parser.addoption("--tier", choices=TIERS, default=QUICK, help="run this tier of tests and those before it")
     parser.addoption("--slow", action="store_const", dest="tier", const=CI, default=QUICK, help="short for --tier ci")
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Keep the quick tier from importing PyTorch's other tests, which may need more libraries."""
+    is_of_torch = collection_path.is_file() and collection_path.is_relative_to(TORCH_FOLDER)
+    if config.getoption("tier") == QUICK and is_of_torch and collection_path not in QUICK_TORCH_FILES:
+        return True
+    return None  # False would overrule --ignore.
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m looks at the marks

@@ -6,6 +6,7 @@ import gradquorum as gq
 from tests.manual import block, sides_of
 
 torch = pytest.importorskip("torch")
+is_waiting = pytest.importorskip("tests.torch.weights.programs").is_waiting
 pytestmark = pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled")
 
 
@@ -25,6 +26,14 @@ def trained(optimizer_code, loop_code, batch_size):
     names["loader"] = torch.utils.data.DataLoader(data, batch_size)
     exec(optimizer_code + loop_code, names)
     return names
+
+
+def test_import_and_sparsify_give_the_same_model_without_stepping_every_row():
+    their_optimizer, our_optimizer = sides_of(block("readme-import"))
+    loop, _ = sides_of(block("readme-pool"))
+    before, after = trained(their_optimizer, loop, 16)["model"], trained(our_optimizer, loop, 16)["model"]
+    assert is_waiting(after.user.weight) and is_waiting(after.item.weight)
+    torch.testing.assert_close(after.state_dict(), before.state_dict())
 
 
 def test_import_and_pool_train_as_the_program_before_them():
