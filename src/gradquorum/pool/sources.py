@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import importlib
 import importlib.util
 import os
 import sys
-import sysconfig
 import threading
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -16,6 +14,7 @@ from types import CodeType, ModuleType
 from typing import NamedTuple
 
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.pool.installed import is_users
 from gradquorum.pool.script import show_lines
 
 
@@ -28,13 +27,6 @@ class Source(NamedTuple):
 
 _read: dict[str, tuple[ModuleSpec, Source]] = {}
 """The sources that this process has read. Reloading a module gives it a new spec, and it is then read again."""
-
-
-@functools.cache
-def is_users(file: str | None) -> bool:
-    """Tell whether a file is Python source that belongs neither to Python, nor to an installed package, nor to us."""
-    libraries = sysconfig.get_path("stdlib"), os.path.dirname(os.path.dirname(__file__)) + os.sep
-    return file is not None and file.endswith(".py") and "-packages" not in file and not file.startswith(libraries)
 
 
 def users_modules() -> dict[str, ModuleType]:

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 import cloudpickle
 import numpy as np
 
+from gradquorum.pool.installed import is_users
 from gradquorum.pool.pickling import (
     Call,
     Dialect,
@@ -28,7 +29,6 @@ from gradquorum.pool.pickling import (
     reduce_generator,
 )
 from gradquorum.pool.script import CachedFunction, is_internal, reduce_idiom
-from gradquorum.pool.sources import is_users
 
 Digest = tuple[int, int]
 """The length and the CRC-32 of a value's pickle."""
