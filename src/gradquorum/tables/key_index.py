@@ -104,15 +104,18 @@ class KeyIndex:
         cells = self._cells(int(self._words[_VERSION]))
         return self._engine.find_keys(cells, int(self._words[_SALT]), self._table(), ids, oldest)
 
-    def scan(self, oldest: int, at_once: int = _AT_ONCE) -> Iterator[tuple[Ints, Ints, Ints, Ints]]:
-        """Yield numbers, ids, last updates and places of all entries that are there, some at a time."""
-        table = self._table()
-        for part in slices(len(table), at_once):
-            last = table[part, LAST].copy()
-            self._engine.fence()
-            places = table[part, PLACE].copy()
-            at = np.flatnonzero((last >= oldest) & (places != 0))
-            yield at + part.start, table[part, ID][at], last[at], places[at]
+    def pieces(self, at_once: int = _AT_ONCE) -> Iterator[slice]:
+        """Cut the entries into pieces for `scan`."""
+        return slices(self._entries.end, at_once)
+
+    def scan(self, piece: slice, oldest: int) -> tuple[Ints, Ints, Ints]:
+        """Return ids, last updates and places of the entries of a piece that are there."""
+        entries = self._table()[piece]
+        last = entries[:, LAST].copy()
+        self._engine.fence()
+        places = entries[:, PLACE].copy()
+        at = np.flatnonzero((last >= oldest) & (places != 0))
+        return entries[:, ID][at], last[at], places[at]
 
     # The writer
 

@@ -7,6 +7,7 @@ change a bit. ``docs/keyed.md`` has the rules.
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple, TypeVar
@@ -17,6 +18,7 @@ from numpy.typing import NDArray
 from gradquorum.core.engine.interface import IDLE_THREADS, AbstractEngine
 from gradquorum.core.engine.row_updates import RowUpdate
 from gradquorum.core.errors import ClosedError
+from gradquorum.core.system import forks
 from gradquorum.core.system.growing import GrowingFile
 from gradquorum.core.system.memfd import MemoryHandle
 from gradquorum.core.system.signals import HeldSignals
@@ -75,7 +77,8 @@ class KeyedTable(AbstractTable):
     ) -> None:
         """Make an empty table, or with a `handle` one that reads another's; that needs only the spec of the layout.
 
-        A forked child follows a table that `is_shared`. It can read any other only until the parent writes to it.
+        A data loader's worker follows any table. Another forked child follows a table that `is_shared`, and can read
+        the others only until the parent writes to them.
         """
         super().__init__(layout, engine)
         self._file = GrowingFile(handle)
@@ -121,8 +124,8 @@ class KeyedTable(AbstractTable):
     # Reading
 
     def _unless_overtaken(self, result: R) -> R:
-        """Return what has just been read, unless this is a forked child whose parent has written since the fork."""
-        if not self._is_shared and os.getpid() != self._writer:
+        """Return what has just been read, unless a child expects the table of its fork and the parent has written."""
+        if not self._is_shared and os.getpid() != self._writer and not forks.is_loaders_worker():
             self._engine.fence()
             if self._words[_NUM_WRITES] != self._num_writes:
                 raise ClosedError(
@@ -143,8 +146,11 @@ class KeyedTable(AbstractTable):
         rows = self._columns()[0]
         return self._engine.gather_rows(rows, np.clip(places, 0, len(rows) - 1), IDLE_THREADS)
 
+    def _scan(self, oldest: int) -> Iterator[tuple[Ints, Ints, Ints]]:
+        return (self._index.scan(piece, oldest) for piece in self._index.pieces())
+
     def __len__(self) -> int:
-        return self._read(lambda: sum(int((one[3] > 0).sum()) for one in self._index.scan(self._oldest())))
+        return self._read(lambda: sum(int((places > 0).sum()) for _, _, places in self._scan(self._oldest())))
 
     def lookup(self, ids: NDArray[np.int64] | None, draws_missing: bool = True) -> NDArray[Any]:
         assert ids is not None
@@ -168,7 +174,7 @@ class KeyedTable(AbstractTable):
     def _ascending(self, oldest: int, *, pending: bool = False) -> Ints:
         """Return ids, last updates and places of the ids that have a row, or of those that wait for one."""
         found = [np.empty((3, 0), np.int64)]
-        for _, *columns in self._index.scan(oldest):
+        for columns in self._scan(oldest):
             found.append(np.stack(columns)[:, (columns[2] < 0) == pending])
         each = np.concatenate(found, axis=1)
         ascending: Ints = each.take(each[0].argsort(), axis=1)
@@ -284,25 +290,36 @@ class KeyedTable(AbstractTable):
 
     def parts(self, num_rows: int) -> Iterator[dict[str, NDArray[Any]]]:
         """Yield copies: `ids` and `last` with all columns, and for ids without a row `ids`, `last` and `counts`."""
-        for _, ids, last, places in self._index.scan(self._oldest(), max(num_rows, 1)):
+
+        def read(piece: slice) -> list[dict[str, NDArray[Any]]]:
+            ids, last, places = self._index.scan(piece, self._oldest())
+            parts = []
             if (at := places > 0).any():
                 columns = zip(self._widths, self._columns(), strict=True)
-                yield {"ids": ids[at], "last": last[at], **{name: array[places[at]] for name, array in columns}}
+                copies = {name: array[places[at]] for name, array in columns}
+                parts.append({"ids": ids[at], "last": last[at], **copies})
             if (at := places < 0).any():
-                yield {"ids": ids[at], "last": last[at], "counts": -places[at]}
+                parts.append({"ids": ids[at], "last": last[at], "counts": -places[at]})
+            return parts
+
+        for piece in self._index.pieces(num_rows):
+            yield from self._read(functools.partial(read, piece))
         self._unless_overtaken(None)
 
     def export_pending(self) -> dict[str, Ints]:
         """Return as one part, by ascending id, the ids that wait for a row."""
-        ids, last, places = self._ascending(self._oldest(), pending=True)
-        return self._unless_overtaken({"ids": ids, "last": last, "counts": -places})
+        ids, last, places = self._read(lambda: self._ascending(self._oldest(), pending=True))
+        return {"ids": ids, "last": last, "counts": -places}
 
     def export_state(self) -> dict[str, NDArray[Any]]:
         """Return the ascending `ids` that have a row, and copies of their optimizer's state by column."""
-        ids, _, places = self._ascending(self._oldest())
-        _, *state = zip(self._widths, self._columns(), strict=True)
-        columns = {name: self._engine.gather_rows(array, places, 1) for name, array in state}
-        return self._unless_overtaken({"ids": ids.copy(), **columns})
+
+        def read() -> dict[str, NDArray[Any]]:
+            ids, _, places = self._ascending(self._oldest())
+            _, *state = zip(self._widths, self._columns(), strict=True)
+            return {"ids": ids.copy(), **{name: self._engine.gather_rows(array, places, 1) for name, array in state}}
+
+        return self._read(read)
 
     def restore_state(self, part: Mapping[str, NDArray[Any]]) -> None:
         """Copy in what `export_state` has given, for the ids that have a row now."""

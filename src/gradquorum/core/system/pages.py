@@ -24,6 +24,7 @@ HUGE_PAGE_BYTES = 1 << 21
 _PUNCH_HOLE = 0x1 | 0x2  # FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE
 _MOVE_TO = 0x1 | 0x2  # MREMAP_MAYMOVE, MREMAP_FIXED
 _MAP_FIXED = 0x10
+_MAP_NORESERVE = 0x4000
 _PROT_NONE = 0
 _POPULATE_WRITE = 23
 _COLLAPSE = 25
@@ -127,10 +128,10 @@ def prefer_huge(start: int, num_bytes: int) -> None:
         _libc().madvise(whole_pages(start), num_bytes - 2 * mmap.PAGESIZE, mmap.MADV_HUGEPAGE)
 
 
-def revoke(memory: Bytes) -> None:
-    """Let go of the pages of a mapping, and make any access to it a segmentation fault."""
-    flags = mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_FIXED
-    _checked(_libc().mmap(memory.ctypes.data, len(memory), _PROT_NONE, flags, -1, 0))
+def copy_on_write(memory: Bytes, descriptor: int) -> None:
+    """Make the mapping of a whole file private. Each page shows the file's content until this process writes to it."""
+    flags = mmap.MAP_PRIVATE | _MAP_FIXED | _MAP_NORESERVE
+    _checked(_libc().mmap(memory.ctypes.data, len(memory), mmap.PROT_READ | mmap.PROT_WRITE, flags, descriptor, 0))
 
 
 class Replacement:

@@ -1,27 +1,23 @@
-"""Shared memory that stands in for ordinary memory: it is not shared with a forked child, and can become private.
+"""Shared memory that stands in for ordinary memory: a forked child cannot change it, and it can become private.
 
 Linux cannot copy shared pages on write. So the parent copies them before a fork, and the child puts the copy in their
-place. A child for which a copy would cost too much loses all access instead.
+place. A child for which a copy would cost too much *follows* instead: it reads the parent's live pages, and copies
+those that it writes. Its mapping holds a lock on the file, by which the parent knows not to free these pages.
 """
 
 from __future__ import annotations
 
 import contextlib
-import inspect
 import mmap
 import os
-import traceback
 import weakref
 from collections.abc import Iterator
 
 from gradquorum.core.errors import ResourceExhaustedError
-from gradquorum.core.system import pages
+from gradquorum.core.system import forks, pages
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.system.memfd import MemoryFile
 from gradquorum.core.system.memory import LARGE_BYTES, available_bytes
-
-_CHEAP_FORKS = "torch.utils.data.", "torchdata.", "subprocess."
-"""These packages fork often, and their children rarely need the memory. They get a copy only of `LARGE_BYTES`."""
 
 
 class Segment:
@@ -30,7 +26,7 @@ class Segment:
     Attributes:
         memory: the whole file.
         handle: by which other processes find the file, until `close_file`.
-        is_lost: whether this is a forked child that got no copy. Any access to the memory is a crash then.
+        is_following: whether this is a forked child that got no copy.
     """
 
     def __init__(self, num_bytes: int) -> None:
@@ -38,10 +34,14 @@ class Segment:
         self._file: MemoryFile | None = file
         self.handle = file.handle()
         self.memory = pages.map_file(self.handle.descriptor, 0, num_bytes)
-        self.is_lost = False
+        self.is_following = False
         self._extents: dict[int, int] = {}
         """The sizes of those in use, by ascending offset. A finalizer may remove one at any time."""
         self._end = 0
+        self._followed_end = 0
+        """Children may be following the extents below this offset."""
+        self._may_miss_followers = False
+        """Whether the lock on the file does not tell of all of them."""
         self._snapshot: pages.Replacement | None = None
         """The copy for the last fork. It is kept, so that children that are forked in a row share one."""
         with _lock:
@@ -62,13 +62,39 @@ class Segment:
         return offset
 
     def free(self, offset: int) -> None:
-        """Give an extent's memory back to the system."""
+        """Give an extent's memory back to the system. If a child follows it, it goes only with the whole segment."""
         if os.getpid() == self.handle.process:
-            pages.discard(self.memory.ctypes.data + offset, self._extents.pop(offset), is_shared=self in _shared)
+            num_bytes = self._extents.pop(offset)
+            if self not in _shared or not self._is_followed(offset):
+                pages.discard(self.memory.ctypes.data + offset, num_bytes, is_shared=self in _shared)
+
+    @property
+    def has_followers(self) -> bool:
+        """Whether a forked child may still be reading its pages."""
+        return self._is_followed(0)
+
+    def _is_followed(self, offset: int) -> bool:
+        import fcntl
+
+        if offset >= self._followed_end:
+            return False
+        if self._may_miss_followers:
+            return True
+        try:
+            fcntl.flock(self.handle.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+        finally:
+            fcntl.flock(self.handle.descriptor, fcntl.LOCK_UN)
+        return False
 
     def close_file(self) -> None:
         """Give the descriptors back. The memory stays, but no further process can find it."""
-        self._file = None
+        with _lock:
+            if not self.has_followers:
+                self._followed_end = 0
+            self._may_miss_followers = True
+            self._file = None
 
     def drop_snapshot(self) -> None:
         """Free the copy that was made for the last fork."""
@@ -86,7 +112,7 @@ class Segment:
         for piece in self._pieces():
             private.copy(piece)
             private.install(piece.stop)
-            if self._file is not None:
+            if self._file is not None and not self._is_followed(piece.start):
                 pages.punch_hole(self.handle.descriptor, piece.start, piece.stop - piece.start)
         private.install(len(self.memory))
 
@@ -101,34 +127,68 @@ class Segment:
             snapshot.copy(piece)
         return snapshot
 
+    def _admit_follower(self) -> None:
+        """Open and lock the file for a child. The lock lasts as long as the child's mapping, however that ends."""
+        import fcntl
+
+        self._followed_end = self._end
+        try:
+            _locked[self] = os.open(f"/proc/self/fd/{self.handle.descriptor}", os.O_RDONLY)
+            fcntl.flock(_locked[self], fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except OSError:
+            self._may_miss_followers = True
+
+    def _leave_parent(self) -> None:
+        if snapshot := _copies.get(self):
+            snapshot.install(len(self.memory))
+        elif self._file is not None:
+            pages.copy_on_write(self.memory, _locked.get(self, self.handle.descriptor))
+            self.is_following = True
+        self._followed_end = 0
+        self.drop_snapshot()
+        self.close_file()
+
 
 _lock = new_rlock()
 """Held during a fork, and while a segment joins or leaves `_shared`."""
 _shared = weakref.WeakSet[Segment]()
-_for_child: dict[Segment, pages.Replacement] = {}
-"""The complete copies for the fork that is under way."""
+_copies: dict[Segment, pages.Replacement] = {}
+"""The copies for the fork that is under way: of all segments, or of none."""
+_locked: dict[Segment, int] = {}
+"""The descriptors for that fork, if its child will follow."""
 
 
 def _can_afford_copies() -> bool:
     sizes = {segment: sum(segment._extents.copy().values()) for segment in _shared}
     if sum(sizes.values()) <= LARGE_BYTES:
         return True
-    for frame, _ in traceback.walk_stack(inspect.currentframe()):
-        if f"{frame.f_globals.get('__name__')}.".startswith(_CHEAP_FORKS):
-            return False
+    if forks.must_be_cheap():
+        return False
     return sum(size for segment, size in sizes.items() if segment._snapshot is None) <= available_bytes() // 2
 
 
 def _before_fork() -> None:
     _lock.acquire()
+    segments = list(_shared)
     if _can_afford_copies():
-        for segment in list(_shared):
-            with contextlib.suppress(ResourceExhaustedError):
-                _for_child[segment] = segment._take_snapshot()
+        with contextlib.suppress(ResourceExhaustedError):
+            _copies.update({segment: segment._take_snapshot() for segment in segments})
+            return
+    closed = [segment for segment in segments if segment._file is None]
+    for segment in set(segments).difference(closed):
+        segment._admit_follower()
+    for segment in closed:  # A child cannot map these, and they need not be shared any more.
+        segment.make_private()
+
+
+def _end_fork() -> None:
+    _copies.clear()
+    while _locked:
+        os.close(_locked.popitem()[1])
 
 
 def _after_fork_in_parent() -> None:
-    _for_child.clear()
+    _end_fork()
     _lock.release()
 
 
@@ -136,14 +196,8 @@ def _after_fork_in_child() -> None:
     global _lock
     _lock = new_rlock()
     while _shared:
-        segment = _shared.pop()
-        if snapshot := _for_child.pop(segment, None):
-            snapshot.install(len(segment.memory))
-        else:
-            pages.revoke(segment.memory)
-            segment.is_lost = True
-        segment.drop_snapshot()
-        segment.close_file()
+        _shared.pop()._leave_parent()
+    _end_fork()
 
 
 os.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child)

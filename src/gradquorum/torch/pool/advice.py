@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from gradquorum.torch.pool.local.following import PostedRows
 from gradquorum.torch.pool.state import MAKE_IT_SEEN, Change, Key, ModelState
 from gradquorum.torch.pool.totals import Growth, is_metric
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
@@ -68,7 +69,7 @@ class Advisor:
                 if isinstance(module, torch.nn.Embedding | torch.nn.EmbeddingBag):
                     weight = parameters[name]
                     remedy = "make it with sparse=True, or on one machine call gq.torch.sparsify(model)"
-                    if module.sparse or (type(weight) is SparsifiedWeight and weight.policy.sharing):
+                    if module.sparse or (type(weight) is SparsifiedWeight and type(weight.waiting) is PostedRows):
                         remedy = "penalise or score only the rows of the batch"
                     self._advise(
                         f"{name} gets a dense gradient, so each batch costs as much as the whole table: {remedy}"

@@ -87,22 +87,6 @@ def test_l3_child_writes_only_its_own_parameters():
         assert (ask(), span(model.weight)) == ((0, 0), (1, 1))
 
 
-def test_l3_data_loader_gets_a_copy_of_a_small_model_and_an_error_for_a_large_one():
-    def load(read):
-        options = {"num_workers": 1, "multiprocessing_context": "fork", "timeout": TIMEOUT}
-        return list(torch.utils.data.DataLoader([0], collate_fn=lambda _: read(), **options))
-
-    def refusal():
-        with pytest.raises(gq.ClosedError) as raised:
-            loss_of(model, 0)
-        return model.weight.size(1), "DataLoader" in str(raised.value)
-
-    with gq.torch.WorkerPool(model := ones(640), 0):
-        assert load(lambda: span(model.weight)) == [(1, 1)]
-    with gq.torch.WorkerPool(model := ones(20 * MIB), 0):
-        assert load(refusal) == [(16, True)]
-
-
 def test_l3_child_gets_an_error_if_no_memory_is_left_for_its_copy(monkeypatch):
     monkeypatch.setattr("gradquorum.core.system.segments.available_bytes", lambda: MIB)
     with gq.torch.WorkerPool(model := ones(20 * MIB), 0), forked(model.state_dict) as ask:

@@ -104,3 +104,25 @@ def test_rows_wait_before_and_after_a_pool_and_a_write_to_a_workers_copy_is_refu
     alone(model, optimizer)
     assert is_waiting(model[0].weight)
     torch.testing.assert_close(model.state_dict(), plain[0].state_dict())
+
+
+@pytest.mark.parametrize("then", ["nothing", "replaced", "shared"])
+def test_a3_rows_wait_again_once_a_state_dict_that_outlived_the_pool_is_gone(then):
+    def train_both():
+        train(PlainLoop(plain[0], 2), *plain)
+        return train(PlainLoop(model, 2), model, optimizer)
+
+    (model, optimizer), plain = make(), make(False)
+    train(PlainLoop(plain[0], 2), *plain)
+    with gqt.WorkerPool(model, 0, batches_per_step=2) as pool:
+        train(pool, model, optimizer)
+        state = model.state_dict()
+    assert not any(train_both())
+    torch.testing.assert_close(state, plain[0].state_dict())
+    del state
+    if then == "replaced":
+        model[0].weight.data = model[0].weight.data.clone()
+    elif then == "shared":
+        model[0].weight.share_memory_()
+    assert any(train_both()) == (then != "shared")
+    torch.testing.assert_close(model.state_dict(), plain[0].state_dict())

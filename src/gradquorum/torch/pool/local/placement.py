@@ -16,11 +16,12 @@ from gradquorum.core.system.pages import Bytes
 from gradquorum.pool.pickling import decode
 from gradquorum.pool.worker import Parcel, Task
 from gradquorum.torch.modules import sparse_spec, sparse_tables
+from gradquorum.torch.pool.local.following import Places
 from gradquorum.torch.pool.local.memory import Address, geometry_of, noting_writes, shared_tensor
 from gradquorum.torch.pool.local.slots import Slots
 from gradquorum.torch.pool.local.storages import SharedStorages
 from gradquorum.torch.pool.local.sums import SharedSums
-from gradquorum.torch.pool.local.waiting import ChiefsRows, Places, SharedWaiting, workers_weight
+from gradquorum.torch.pool.local.waiting import ChiefsRows, SharedWaiting, workers_weight
 from gradquorum.torch.pool.pickling import set_attributes
 from gradquorum.torch.pool.placement import AbstractLink, AbstractPlacement, write_error
 from gradquorum.torch.weights.gradients import TableGradient, has_rows
@@ -126,8 +127,8 @@ class SharedPlacement(AbstractPlacement):
             self._slots.clear()
         self._slots = None
         self._sums = None
-        self._waiting.follow({})
-        self._storages.close()
+        with self._waiting.closing():
+            self._storages.close()
 
 
 def _views_in(model: torch.nn.Module) -> Iterator[torch.Tensor]:
@@ -164,7 +165,7 @@ class _Link(AbstractLink):
                 written = stack.enter_context(noting_writes(self._names))
             for name, one in parameters.items():
                 if type(one) is SparsifiedWeight and isinstance(one.waiting, ChiefsRows):
-                    stack.enter_context(one.waiting.computing(name, one, self._places.get(name)))
+                    stack.enter_context(one.waiting.computing(name, self._places.get(name)))
                     tables[name] = one.waiting
             yield
         if written:

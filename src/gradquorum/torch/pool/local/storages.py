@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, UntypedStorage
 
 from gradquorum.core.errors import ClosedError
-from gradquorum.core.system import pages
+from gradquorum.core.system import forks, pages
 from gradquorum.core.system.segments import Segment
 from gradquorum.core.system.signals import HeldSignals
 from gradquorum.torch import _compat
@@ -94,6 +94,11 @@ class SharedStorages:
             return region.address
         return None
 
+    def is_following(self, tensor: Tensor) -> bool:
+        """Tell whether this is a forked child in which a tensor has the chief's live values."""
+        region = self._regions.get(_address(tensor))
+        return region is not None and region.segment.is_following
+
     def close(self) -> None:
         """Give all tensors ordinary memory again. No worker may need them any more."""
         sharers = self._sharers()
@@ -103,10 +108,12 @@ class SharedStorages:
         with HeldSignals() as signals:
             signals.hold()
             while self._regions:
-                tensors = sharers.get(self._regions.popitem()[0])
+                address, region = self._regions.popitem()
+                tensors = sharers.get(address)
                 if tensors and _are_only_users(tensors):
                     target = UntypedStorage(tensors[0].untyped_storage().nbytes(), device="cpu")
-                    _move(tensors, target, frees=True, is_shared=True)
+                    _move(tensors, target, frees=not region.segment.has_followers, is_shared=True)
+                del region  # This frees its extent, which would else be copied below.
             # The other storages have users that we do not know, such as a `state_dict`, so they keep their addresses.
             for segment in list(self._segments):
                 segment.make_private()
@@ -150,10 +157,9 @@ class SharedStorages:
         return sharers
 
     def after_fork(self) -> None:
-        """In a forked child, have the tensors that got no copy raise a clear error."""
+        """In a forked child, have the tensors that got no copy raise a clear error. A loader's worker reads them."""
         for tensor in self._tensors.values():
-            region = self._regions.get(_address(tensor))
-            if region and region.segment.is_lost:
+            if self.is_following(tensor) and not forks.is_loaders_worker():
                 tensor.__class__ = LostWeight
         self._tensors = {}
 
@@ -201,7 +207,7 @@ def _move(tensors: list[Tensor], target: UntypedStorage, *, frees: bool, is_shar
 
 
 class LostWeight(torch.nn.Parameter):
-    """A shared tensor in a forked child that got no copy. It tells its shape, and raises where a read would crash."""
+    """A shared tensor in a child that expects the numbers of its fork, but got no copy. It tells only its shape."""
 
     _HARMLESS = "shape", "dtype", "device", "ndim", "requires_grad", "size", "dim", "numel", "__len__", "__hash__"
 
@@ -213,8 +219,7 @@ class LostWeight(torch.nn.Parameter):
         if name not in cls._HARMLESS:
             raise ClosedError(
                 f"{name}: expected a parameter of this process, got one of a pool in a forked child that has no copy "
-                "of it: it is a DataLoader's worker, or memory was short. Give it weight.detach().clone(), or read "
-                "the parameter in loss_of"
+                "of it, because memory was short; fork after the pool has closed, or read it in the parent"
             )
         with _compat.unguarded():
             return func(*args, **(kwargs or {}))

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import os
+import weakref
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -15,14 +17,12 @@ from gradquorum.core.engine.dense_adam import AdamTable, Backlog
 from gradquorum.pool.pickling import encode
 from gradquorum.pool.worker import Parcel
 from gradquorum.torch import _compat
+from gradquorum.torch.pool.local.following import FollowedRows, Places, PostedRows, hand_back, map_waiting
 from gradquorum.torch.pool.local.memory import geometry_of, shared_tensor
 from gradquorum.torch.pool.local.storages import SharedStorages
 from gradquorum.torch.pool.placement import write_error
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 from gradquorum.torch.weights.waiting import WaitingRows, Watched
-
-Places = list[tuple[Any, ...]]
-"""The arguments of `shared_tensor` for a table's two moments and the two arrays of its backlog."""
 
 
 class SharedWaiting:
@@ -35,36 +35,61 @@ class SharedWaiting:
     def __init__(self, storages: SharedStorages) -> None:
         self.weights: dict[str, SparsifiedWeight] = {}
         self._storages = storages
-        self._places: dict[int, Places] = {}
+        self._rows: dict[str, PostedRows] = {}
         self._sent: dict[str, Places] = {}
         self._parcel = Parcel(encode(self._sent))
+        _instances.add(self)
 
     def follow(self, parameters: Mapping[str, Tensor]) -> None:
         """Take on the sparsified ones among these parameters, and let go of all others, before their memory moves."""
         weights = {name: one for name, one in parameters.items() if type(one) is SparsifiedWeight}
         for name, weight in self.weights.items():
-            if weights.get(name) is not weight:
+            if weights.get(name) is not weight and type(weight) is SparsifiedWeight:
                 weight.waiting.end()
+                hand_back(weight.waiting)
                 weight.policy.sharing = None
         for weight in weights.values():
             if weight.policy.sharing is not self:
-                weight.waiting.end()
+                PostedRows.take_over(weight.waiting)
                 weight.policy.sharing = self
         self.weights = weights
+        self._rows = {name: _posted(one) for name, one in weights.items()}
+
+    @contextlib.contextmanager
+    def closing(self) -> Iterator[None]:
+        """Let go of all tables, around the closing of the storages. Afterwards their rows can wait again."""
+        weights = [one for one in self.weights.values() if type(one) is SparsifiedWeight and self.has(one)]
+        self.follow({})
+        yield
+        for weight in weights:
+            if not _compat.is_allocated_by_pytorch(weight.memory()):
+                weight.policy.sharing = _ClosedPool(weight)
+
+    def after_fork(self) -> None:
+        """In a forked child, follow the chief's tables, or keep the copies of them to itself."""
+        for name, weight in self.weights.items():
+            hand_back(self._rows.pop(name))  # Only the chief writes to the board.
+            if type(weight) is not SparsifiedWeight:
+                continue
+            weight.policy.sharing = _ClosedPool(weight)
+            if self._storages.is_following(weight) and weight.dtype in (torch.float32, torch.float64):
+                FollowedRows.take_over(weight)
+        self.weights = {}
 
     def has(self, weight: SparsifiedWeight) -> bool:
         return self._storages.find(weight) is not None
 
     def share(self, weight: SparsifiedWeight, moments: Sequence[Tensor], backlog: Backlog) -> Backlog:
         last, plans = map(torch.from_numpy, backlog)
-        self._places[id(weight)] = [(self._storages.adopt(one), *geometry_of(one)) for one in (*moments, last, plans)]
+        adopted = [(self._storages.adopt(one), *geometry_of(one)) for one in (*moments, last, plans)]
+        _posted(weight).places = [(self._storages.find(weight), *geometry_of(weight)), *adopted]
         if last.data_ptr() == backlog.last.ctypes.data:  # It was shared already.
             return backlog
         return Backlog(last.numpy(), plans.numpy())
 
     def parcel(self) -> Parcel:
         """Return the places of each table whose rows are waiting now."""
-        places = {name: self._places[id(one)] for name, one in self.weights.items() if one.waiting.table is not None}
+        places = {name: rows.places for name, rows in self._rows.items() if rows.table is not None}
         if places != self._sent:
             self._parcel = Parcel(encode(places))
             self._sent = places
@@ -76,6 +101,29 @@ class SharedWaiting:
             self.weights[name].waiting.whole_use = use
 
 
+def _posted(weight: SparsifiedWeight) -> PostedRows:
+    assert isinstance(weight.waiting, PostedRows)
+    return weight.waiting
+
+
+class _ClosedPool:
+    """Vouches for the memory that a pool has left to a table: it is private now, though not from PyTorch."""
+
+    def __init__(self, weight: SparsifiedWeight) -> None:
+        storage = weight.memory().untyped_storage()
+        self._storage = weakref.ref(storage)
+        self._address = storage.data_ptr()
+
+    def has(self, weight: SparsifiedWeight) -> bool:
+        storage = weight.memory().untyped_storage()
+        if storage is self._storage() and storage.data_ptr() == self._address:
+            return True
+        return _compat.is_allocated_by_pytorch(weight.memory())
+
+    def share(self, weight: SparsifiedWeight, moments: Sequence[Tensor], backlog: Backlog) -> Backlog:
+        return backlog
+
+
 class ChiefsRows(WaitingRows):
     """A worker's side. It cannot write the table, so a batch that needs all of it gets a copy."""
 
@@ -84,22 +132,21 @@ class ChiefsRows(WaitingRows):
     def __init__(self) -> None:
         super().__init__()
         self._places: Places | None = None
-        self._shared: list[Tensor] = []
+        self._shared: tuple[AdamTable, Backlog] | None = None
         self._copy: Tensor | None = None
         self._on_copy: list[tuple[Watched, Tensor]] = []
         """The tensors that have the copy, each with the memory that it had before."""
 
     @contextlib.contextmanager
-    def computing(self, name: str, weight: SparsifiedWeight, places: Places | None) -> Iterator[None]:
+    def computing(self, name: str, places: Places | None) -> Iterator[None]:
         """Surround a batch. Without `places`, all of the chief's rows are up to date."""
         if places is not None and places != self._places:
-            self._shared = [shared_tensor(*place) for place in places]
+            self._shared = map_waiting(places)
             self._places = places
         self._drop_copy()  # The table outlasts a batch, because its output is read afterwards.
         self.table = self.whole_use = None
-        if places is not None:
-            mean, square, last, plans = (one.numpy() for one in self._shared)
-            self.begin(AdamTable(weight.memory().numpy(), mean, square), Backlog(last, plans))
+        if places is not None and self._shared is not None:
+            self.begin(*self._shared)
         try:
             yield
             if self._copy is not None and not np.array_equal(self._copy.numpy(), self._read_all(), equal_nan=True):
@@ -144,3 +191,14 @@ def workers_weight(place: tuple[Any, ...], requires_grad: bool) -> SparsifiedWei
     weight = SparsifiedWeight(shared_tensor(*place), requires_grad)
     weight.waiting = ChiefsRows()
     return weight
+
+
+_instances = weakref.WeakSet[SharedWaiting]()
+
+
+def _after_fork() -> None:
+    for waiting in _instances:
+        waiting.after_fork()
+
+
+os.register_at_fork(after_in_child=_after_fork)  # It runs after the hook of `storages`, which was registered first.

@@ -1,0 +1,40 @@
+"""A read of a board counts only if it met no write."""
+
+import os
+import sys
+
+import pytest
+
+import gradquorum as gq
+from gradquorum.core.system.board import Board
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="it looks at /proc")
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_read_that_meets_a_write_is_repeated(fails):
+    def read(note):
+        if not note:
+            with board:
+                board.post(b"new")
+            if fails:
+                raise gq.UnavailableError("gone")
+        return note
+
+    board = Board(lambda: None)
+    assert board.read(read) == b"new"
+
+
+def test_read_waits_for_a_write_unless_the_writer_is_dead(monkeypatch):
+    def finish(_):
+        board.post(b"whole")
+        board.__exit__()
+
+    board = Board(lambda: None)
+    with monkeypatch.context() as patch:
+        patch.setattr("time.sleep", finish)
+        with board:
+            assert board.read(bytes) == b"whole"
+        patch.setattr(os.path, "exists", lambda _: False)
+        with board, pytest.raises(gq.UnavailableError, match="has died"):
+            board.read(bytes)
