@@ -19,10 +19,21 @@ inline void check_merged(const OwnIds& ids, const Table& table) {
   if (!ids.ascend()) throw std::invalid_argument("indices: expected them to ascend without repeats");
 }
 
+/// for_pieces_of_rows in the caller's floating-point modes. Weight decay drives resting rows into slow subnormal
+/// numbers, and PyTorch's Adam honours a program's request to flush those.
+template <class Task>
+void write_pieces(std::size_t num_threads, std::size_t num_rows, std::size_t row_bytes, Task&& task) {
+  const std::uint64_t callers = FloatModes::current();
+  for_pieces_of_rows(num_threads, num_rows, row_bytes, [&](std::size_t begin, std::size_t end) {
+    const FloatModes modes(callers);
+    task(begin, end);
+  });
+}
+
 /// Steps all rows by a dense gradient.
 template <class T>
 void step_adam(const AdamStep& step, const Table& table, const T* values, std::size_t num_threads) {
-  for_pieces_of_rows(num_threads, table.num_rows, table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
+  write_pieces(num_threads, table.num_rows, table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
     GRADQUORUM_DISPATCH(step_adam_rows<T>(step, table, begin, end, values + begin * table.width));
   });
 }
@@ -34,7 +45,7 @@ void step_adam(const AdamStep& step, const Table& table, const std::int64_t* ids
   const OwnIds own(ids, count);
   check_merged(own, table);
   const std::int64_t* const first = own.data();
-  for_pieces_of_rows(num_threads, table.num_rows, table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
+  write_pieces(num_threads, table.num_rows, table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
     auto i = static_cast<std::size_t>(std::lower_bound(first, first + count, static_cast<std::int64_t>(begin)) - first);
     for (; i < count && static_cast<std::size_t>(first[i]) < end; ++i) {
       const auto row = static_cast<std::size_t>(first[i]);
@@ -91,7 +102,7 @@ bool defer_adam(const AdamStep& step, const Table& table, Backlog& backlog, cons
   extended[now] = Plan<T>{1, 1, 1, 1.1 * step.eps, 0, 0, {}};
   for (std::size_t i = 0; i <= now; ++i)
     if (!extend(extended[i], step)) return false;
-  for_pieces_of_rows(num_threads, count, 3 * table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
+  write_pieces(num_threads, count, 3 * table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
     GRADQUORUM_DISPATCH(catch_up_rows<T>(UpdateTask{table, own.data(), values, begin, end}, backlog, &step));
   });
   std::copy_n(extended, now + 1, plans);
@@ -103,7 +114,7 @@ bool defer_adam(const AdamStep& step, const Table& table, Backlog& backlog, cons
 template <class T>
 void catch_up(const Table& table, Backlog& backlog, std::size_t num_threads) {
   if (backlog.num_steps == 0) return;
-  for_pieces_of_rows(num_threads, table.num_rows, table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
+  write_pieces(num_threads, table.num_rows, table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
     GRADQUORUM_DISPATCH(catch_up_rows<T>(UpdateTask{table, nullptr, nullptr, begin, end}, backlog, nullptr));
   });
   backlog.num_steps = 0;
@@ -115,7 +126,7 @@ void catch_up_some(const Table& table, const Backlog& backlog, const std::int64_
   const OwnIds own(ids, count);
   own.check_in_table(table.num_rows);
   // One thread does all, because ids may repeat.
-  for_pieces_of_rows(1, count, 3 * table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
+  write_pieces(1, count, 3 * table.width * sizeof(T), [&](std::size_t begin, std::size_t end) {
     GRADQUORUM_DISPATCH(catch_up_rows<T>(UpdateTask{table, own.data(), nullptr, begin, end}, backlog, nullptr));
   });
 }

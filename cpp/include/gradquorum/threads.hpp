@@ -36,21 +36,30 @@ namespace gradquorum {
 class [[maybe_unused]] FloatModes {
  public:
   FloatModes() : before_(enter()) {}
+  /// Sets what current() has returned in some thread, in place of ours.
+  explicit FloatModes(std::uint64_t modes) : before_(current()) { leave(modes); }
   ~FloatModes() { leave(before_); }
   FloatModes(const FloatModes&) = delete;
   FloatModes& operator=(const FloatModes&) = delete;
 
+  /// The modes of this thread.
+  static std::uint64_t current() {
+    std::uint64_t modes = 0;
+#if defined(__x86_64__)
+    modes = _mm_getcsr();
+#elif defined(__aarch64__)
+    __asm__ volatile("mrs %0, fpcr" : "=r"(modes));
+#endif
+    return modes;
+  }
+
   /// Sets them without an object; returns the thread's modes before, for leave().
   static std::uint64_t enter() {
+    const std::uint64_t before = current();
 #if defined(__x86_64__)
-    const std::uint64_t before = _mm_getcsr();
     leave(0x1f80u);
-#elif defined(__aarch64__)
-    std::uint64_t before = 0;
-    __asm__ volatile("mrs %0, fpcr" : "=r"(before));
-    leave(0);
 #else
-    const std::uint64_t before = 0;
+    leave(0);
 #endif
     return before;
   }

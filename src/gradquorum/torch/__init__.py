@@ -30,7 +30,7 @@ from gradquorum.torch.modules import module_specs
 from gradquorum.torch.nn.embeddings import Embedding, EmbeddingBag
 from gradquorum.torch.nn.fuse import fuse
 from gradquorum.torch.nn.keyed import KeyedEmbedding, KeyedEmbeddingBag
-from gradquorum.torch.nn.sparsify import sparsify
+from gradquorum.torch.nn.sparsify import sparsify, unsparsify
 from gradquorum.torch.pool.pool import WorkerPool
 from gradquorum.torch.replicas.parameters import load_parameters, make_parameters
 from gradquorum.torch.replicas.replica import fetch, make_replica
@@ -56,6 +56,7 @@ __all__ = [
     "save_checkpoint",
     "sparsify",
     "take_grad",
+    "unsparsify",
 ]
 
 _set_public_module(__name__, map(globals().get, __all__))

@@ -71,8 +71,10 @@ make_subclass: _MakeSubclass = _function("Tensor._make_subclass", _SUBCLASSES)
 """Takes a class, a tensor and `requires_grad`, and returns a leaf of that class on the tensor's memory."""
 make_wrapper_subclass: _MakeSubclass = _function("Tensor._make_wrapper_subclass", _SUBCLASSES)
 """Takes a class and a shape, and returns a tensor of that class without memory."""
-swap_contents: Callable[[Tensor, Tensor], None] = _function("_C._swap_tensor_impl", "a pool on Ray")
+swap_contents: Callable[[Tensor, Tensor], None] = _function("_C._swap_tensor_impl", "sparsify, and Ray pools")
 """Swaps what two tensors hold. Unlike `torch.utils.swap_tensors`, it lets their views and graphs live on."""
+num_holders: Callable[[Tensor], int] = _function("Tensor._use_count", "sparsify")
+"""Returns how many have this very tensor. All of Python counts as one."""
 is_alias_of: Callable[[Tensor, Tensor], bool] = _function("_C._is_alias_of", "replicas")
 """Tells whether two tensors have one storage."""
 undispatched: Callable[[], AbstractContextManager[None]] = _function("_C._DisableTorchDispatch", "sparsify")
@@ -130,6 +132,22 @@ def watch_data_assignments(hook: Callable[[Tensor], None]) -> object:
     library = torch.library.Library("aten", "IMPL")
     library.impl("_has_compatible_shallow_copy_type", torch.compiler.disable(may_assign), "PythonTLSSnapshot")
     return library
+
+
+_EXPORTERS = {
+    "ScriptModule": ("save", "save_to_buffer", "_save_for_mobile", "_save_to_buffer_for_mobile"),
+    "ScriptFunction": ("save", "save_to_buffer"),
+    "Graph": ("_export_onnx",),
+    "_C.ScriptModuleSerializer": ("serialize",),
+    "_C": ("_pickle_save", "_save_jit_module", "_save_jit_module_to_bytes", "_save_parameters"),
+    "utils.dlpack": ("to_dlpack",),
+}
+
+
+def exporters() -> list[tuple[object, str]]:
+    """Return the owner and name of each function that takes the memory of tensors in C++, past the dispatcher."""
+    places = [(_function(owner, "sparsify"), name) for owner, names in _EXPORTERS.items() for name in names]
+    return [(owner, name) for owner, name in [*places, (torch, "to_dlpack")] if hasattr(owner, name)]
 
 
 def disable_compiler(function: Hook, reason: str) -> Any:

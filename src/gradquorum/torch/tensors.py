@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterable, Mapping
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -15,6 +16,7 @@ from gradquorum.core.errors import InvalidArgumentError
 
 DTYPES = {np.dtype("float32"): torch.float32, np.dtype("float64"): torch.float64}
 """PyTorch's name for each dtype that a table can have."""
+_TYPESTRS = {dtype: numpys.str for numpys, dtype in DTYPES.items()}
 
 
 COVERED_DTYPES = (torch.float32, torch.float64)
@@ -30,6 +32,16 @@ def as_tensor(array: NDArray[Any]) -> torch.Tensor:
     if is_bfloat16(array.dtype):
         return torch.from_numpy(array.view(np.int16)).view(torch.bfloat16)
     return torch.from_numpy(array)
+
+
+def as_array(tensor: torch.Tensor) -> NDArray[Any]:
+    """Return an array on a plain, contiguous tensor of a covered dtype, which must not be resized meanwhile.
+
+    After `Tensor.numpy`, it could never be resized again.
+    """
+    typestr = _TYPESTRS[tensor.dtype]
+    interface = {"version": 3, "data": (tensor.data_ptr(), False), "shape": tensor.shape, "typestr": typestr}
+    return np.asarray(SimpleNamespace(__array_interface__=interface, owner=tensor))
 
 
 def as_sparse(

@@ -457,3 +457,78 @@ def test_rounds_micro_batches_and_replicas_take_a_sparsified_model():
         with group:
             results.append((model.table.weight.grad, gqt.make_replica(model, params)(IDS)))
     torch.testing.assert_close(*results)
+
+
+def from_another_table(path):
+    return trained()[0].table.weight.data
+
+
+def from_safetensors(path):
+    safetensors = pytest.importorskip("safetensors.torch")
+    safetensors.save_file(trained()[0].state_dict(), path)
+    return safetensors.load_file(path)["table.weight"]
+
+
+def from_mapped_file(path):
+    torch.save(trained()[0].state_dict(), path)
+    return torch.load(path, mmap=True)["table.weight"]
+
+
+@pytest.mark.parametrize("load", [from_another_table, from_safetensors, from_mapped_file])
+def test_rows_of_a_pretrained_table_wait_once_nobody_else_sees_them(load, tmp_path):
+    vectors = load(tmp_path / "file")
+    table = gqt.sparsify(nn.Embedding.from_pretrained(vectors, freeze=False))
+    optimizer = gqt.optim.Adam(table.parameters(), 0.1)
+    train(table, optimizer)
+    assert not is_waiting(table.weight) and torch.equal(vectors, table.weight)
+    del vectors
+    train(table, optimizer)
+    assert is_waiting(table.weight)
+
+
+def test_memory_of_numpy_gets_a_warning_whose_cure_works(caplog):
+    table = nn.Embedding.from_pretrained(torch.from_numpy(torch.ones(9000, 4).numpy()), freeze=False)
+    optimizer = gqt.optim.Adam(gqt.sparsify(table).parameters())
+    train(table, optimizer, 9)
+    (warning,) = caplog.messages
+    exec(warning.rpartition(": ")[2], {"weight": table.weight})
+    train(table, optimizer)
+    assert is_waiting(table.weight)
+
+
+def test_bare_parameter_waits_and_its_gradient_can_be_deleted():
+    weight = gqt.sparsify(nn.Parameter(torch.ones(9000, 4)))
+    train(lambda ids: weight.index_select(0, ids), gqt.optim.Adam([weight]))
+    del weight.grad
+    assert weight.grad is None and is_waiting(weight)
+
+
+def test_log_names_a_weight_that_was_replaced_later_and_the_option_that_is_slow(caplog):
+    caplog.set_level(logging.INFO, "gradquorum")
+    model, optimizer = trained()
+    model.table.weight = optimizer.param_groups[0]["params"][0] = nn.Parameter(torch.ones(1 << 18, 4).double())
+    train(model, optimizer)
+    train(model, gqt.optim.Adagrad(model.parameters(), weight_decay=1e-6), 10)
+    replaced, slow = caplog.messages
+    assert "262144 x 4" in replaced and "weight_decay needs PyTorch's own Adagrad" in slow
+
+
+@pytest.mark.parametrize(
+    ("name", "stand_in", "cause"),
+    [
+        ("_compat.num_users", gqt._compat._function("_C._gone", "sparsify"), "_C._gone"),
+        ("_compat.num_users", lambda tensor: 1, "count as users"),
+        ("_compat.STATE_DICT_CODE", None, "hears of state_dict"),
+        ("_compat.renew_gradient_hooks", id, "hooks outlast"),
+        ("weights.self_check.engine_name", "reference", "no native engine"),
+    ],
+)
+def test_failed_check_gives_one_warning_and_pytorchs_results(name, stand_in, cause, monkeypatch, caplog, request):
+    for cached in gqt.weights.self_check.find_fault, gqt.nn.sparsify._passes_check:
+        cached.cache_clear()
+        request.addfinalizer(cached.cache_clear)
+    monkeypatch.setattr(f"gradquorum.torch.{name}", stand_in)
+    model, _ = trained()
+    (warning,) = caplog.messages
+    assert cause in warning and type(model.table.weight) is nn.Parameter
+    torch.testing.assert_close(model.state_dict(), trained(False)[0].state_dict())

@@ -73,6 +73,13 @@ def test_pykeens_pipeline_with_evaluation(waited, any_share_may_wait):
     assert sum(waited) >= 36
 
 
+def test_pykeens_search_takes_our_class():
+    search = pytest.importorskip("pykeen.hpo").hpo_pipeline
+    options = {"model_kwargs": {"embedding_dim": 4}, "training_kwargs": {"num_epochs": 1, "batch_size": 2048}}
+    result = search(dataset="Nations", model="DistMult", optimizer=gqt.optim.Adam, n_trials=1, device="cpu", **options)
+    assert "optimizer.lr" in result.study.best_params and result.study.best_value > 0
+
+
 def test_all_of_pykeens_models_that_build_on_nations(waited, any_share_may_wait):
     resolver = pytest.importorskip("pykeen.models").model_resolver
     from pykeen.datasets import Nations

@@ -102,3 +102,70 @@ def test_keyed_table_is_refused_and_nothing_changes(name):
     with pytest.raises(gq.InvalidArgumentError, match="SparseAdam"):
         optimizer.step()
     assert not optimizer.state
+
+
+def test_class_finds_pytorchs_entry_in_a_dict_and_a_subclass_does_not(name):
+    ours, theirs = getattr(optim, name), getattr(torch.optim, name)
+    assert {torch.optim.Adam: "Adam", torch.optim.AdamW: "AdamW"}[ours] == {ours: name}[theirs] == name
+    assert type("Mine", (ours,), {}) not in {ours, theirs}
+    assert isinstance(theirs(make_parameters()), ours)
+
+
+@pytest.mark.filterwarnings("ignore:optimizer contains a parameter group with duplicate")
+@pytest.mark.parametrize("options", [{}, {"foreach": True}, {"fused": True}], ids=str)
+def test_parameter_that_is_listed_twice_steps_as_in_pytorch(name, options):
+    ours, theirs = (getattr(one, name)(make_parameters() * 2, 0.1, **options) for one in (optim, torch.optim))
+    torch.testing.assert_close(train(ours), train(theirs))
+
+
+def count_in_integers(parameter, state):
+    state["step"] = state["step"].long()
+
+
+def grow(parameter, state):
+    if parameter.ndim == 2:
+        parameter.grad = None
+        parameter.data = parameter.data.resize_(len(parameter) + 9, parameter.shape[1])
+        for one in parameter.data, state["exp_avg"], state["exp_avg_sq"]:
+            one.resize_(parameter.shape)[-9:] = 0
+
+
+@pytest.mark.parametrize("sparsified", [False, True])
+@pytest.mark.parametrize("edit", [count_in_integers, grow])
+def test_state_may_be_edited_as_in_pytorch(name, edit, sparsified):
+    results = []
+    for module in optim, torch.optim:
+        parameters = make_parameters()
+        if sparsified and module is optim:
+            gq.torch.sparsify(parameters[-1])
+        optimizer = getattr(module, name)(parameters, 0.1)
+        train(optimizer, sparse=module is optim)
+        for parameter in parameters:
+            edit(parameter, optimizer.state[parameter])
+        results.append(train(optimizer))
+    torch.testing.assert_close(*results)
+
+
+@pytest.mark.parametrize("replaced", [["Adam"], ["Adam", "AdamW"]], ids=str)
+def test_program_may_put_our_classes_into_torch_optim(name, replaced, monkeypatch, caplog):
+    expected = train(getattr(torch.optim, name)(make_parameters(), weight_decay=0.1))
+    for one in replaced:
+        monkeypatch.setattr(torch.optim, one, getattr(optim, one))
+    torch.testing.assert_close(train(getattr(torch.optim, name)(make_parameters(), weight_decay=0.1)), expected)
+    table = gq.torch.sparsify(torch.nn.Embedding(9000, 4))
+    table(torch.tensor(1)).sum().backward()
+    torch.optim.Adam(table.parameters()).step()
+    assert not caplog.messages
+
+
+def test_no_weight_becomes_subnormal_if_the_program_flushes_those(name):
+    tiny = torch.finfo().tiny
+    weight = torch.nn.Parameter(torch.linspace(1, 1000, 1 << 18) * tiny)
+    weight.grad = torch.zeros_like(weight)
+    optimizer = getattr(optim, name)([weight], lr=0.9, betas=(0.0, 0.0), eps=1, weight_decay=1)
+    torch.set_flush_denormal(True)
+    try:
+        optimizer.step()
+    finally:
+        torch.set_flush_denormal(False)
+    assert (weight == 0).any() and ((weight == 0) | (weight >= tiny)).all()

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 from typing import TypeVar
 
 import torch
+from torch import Tensor, nn
 
-from gradquorum.core.engine import engine_name
 from gradquorum.core.errors import InvalidArgumentError
-from gradquorum.torch import _compat
-from gradquorum.torch.modules import Usage, check_model, survey
+from gradquorum.torch.modules import survey
 from gradquorum.torch.tensors import COVERED_DTYPES
-from gradquorum.torch.weights.sparsified import SparsifiedWeight
+from gradquorum.torch.weights.self_check import find_fault
+from gradquorum.torch.weights.sparsified import SparsifiedWeight, make_plain, make_sparsified
+from gradquorum.torch.weights.waiting import Alias
 
-M = TypeVar("M", bound=torch.nn.Module)
+M = TypeVar("M", bound=nn.Module | Tensor)
 
 SMALL_TABLE = 1 << 15
 """A table with fewer elements is left alone: its dense gradient costs less than our bookkeeping."""
@@ -34,7 +36,8 @@ def sparsify(model: M, *, defer: bool = True) -> M:
     sparsified too; a pickle or a `state_dict` has plain tensors.
 
     Args:
-        model: any module. Call this before wrapping it in `DistributedDataParallel`. Calling it again does no harm.
+        model: any module, or one parameter that is a table. Call this before wrapping the model in
+            `DistributedDataParallel`. Calling it again does no harm.
         defer: False brings all rows up to date and keeps them so, for code that reads the memory behind PyTorch's back.
 
     Raises:
@@ -52,46 +55,81 @@ def sparsify(model: M, *, defer: bool = True) -> M:
         >>> table.weight.detach()[:4].ravel()  # as with torch.optim.Adam, momentum has moved the resting rows
         tensor([-2.1880, -1.3194, -0.6388,  0.0000])
     """
-    check_model(model)
+    tables = _tables_of(model)
     if not isinstance(defer, bool):
         raise InvalidArgumentError(f"defer: expected True or False, got {defer!r}")
-    tables = [usage for usage in survey(model) if usage.embeddings]
     if not tables:
-        _logger.warning("sparsify changes nothing, as the model has no nn.Embedding or nn.EmbeddingBag")
-    for usage in tables:
-        if type(usage.weight) is not SparsifiedWeight:
-            _convert(usage)
-        if type(usage.weight) is SparsifiedWeight:
-            usage.weight.policy.name = usage.name
-            usage.weight.policy.defers = defer
+        _logger.warning(
+            "sparsify changes nothing, as the model has no nn.Embedding or nn.EmbeddingBag; if a table is a bare "
+            "nn.Parameter, give sparsify that parameter"
+        )
+    for name, weight in tables.items():
+        if type(weight) is not SparsifiedWeight:
+            _convert(name, weight)
+        if type(weight) is SparsifiedWeight:
+            weight.policy.name = name
+            weight.policy.defers = defer
             if not defer:
-                usage.weight.waiting.end()
+                weight.waiting.end()
     return model
 
 
-def _convert(usage: Usage) -> None:
-    weight = usage.weight
-    is_covered = type(weight) is torch.nn.Parameter and weight.is_cpu and weight.dtype in COVERED_DTYPES
-    if not is_covered or weight.layout is not torch.strided or engine_name != "native":
-        _logger.info(
-            "%s: sparsify needs the native engine and a Parameter of float32 or float64 on the CPU, and leaves this "
-            "table as it is",
-            usage.name,
-        )
-        return
-    if weight.numel() < SMALL_TABLE:
-        return
-    content = SparsifiedWeight(weight.detach(), weight.requires_grad)
-    content.grad = weight.grad
-    vars(content).update(vars(weight))
-    try:
-        torch.utils.swap_tensors(weight, content)
-    except RuntimeError as error:
+def unsparsify(model: M) -> M:
+    """Undo `sparsify`: bring all rows up to date, and give the model plain parameters again. Return the model.
+
+    The parameters stay the same objects, with their gradients and hooks, so the optimizer goes on. Call this before
+    ``torch.compile(fullgraph=True)`` or a strict `torch.export`.
+
+    A weight cannot change its class while TorchScript, `DistributedDataParallel` or a view holds it. A warning then
+    names it, and its rows stay up to date from now on.
+
+    Args:
+        model: any module, or one parameter. What is not sparsified stays as it is.
+
+    Raises:
+        InvalidArgumentError: it is neither. Nothing has changed.
+
+    Example:
+        >>> import torch
+        >>> from gradquorum.torch import sparsify, unsparsify
+        >>> table = sparsify(torch.nn.Embedding(100_000, 1))
+        >>> type(unsparsify(table).weight)
+        <class 'torch.nn.parameter.Parameter'>
+    """
+    for name, weight in _tables_of(model).items():
+        if type(weight) is SparsifiedWeight and not make_plain(weight):
+            _logger.warning(
+                "%s: its rows no longer wait, but it is no plain parameter yet, because a view, a graph, TorchScript or "
+                "DistributedDataParallel holds it; delete that, and call unsparsify again",
+                name,
+            )
+    return model
+
+
+def _tables_of(model: object) -> dict[str, Tensor]:
+    if isinstance(model, nn.Module):
+        return {one.name: one.weight for one in survey(model) if one.embeddings or type(one.weight) is SparsifiedWeight}
+    if not isinstance(model, nn.Parameter):
+        raise InvalidArgumentError(f"model: expected a torch.nn.Module or Parameter, got {type(model).__name__}")
+    return {f"a table of shape {list(model.shape)}": model}
+
+
+def _convert(name: str, weight: Tensor) -> None:
+    # A parameter that was made of another table's `.data` is an `Alias`.
+    is_covered = type(weight) in (nn.Parameter, Alias) and weight.is_cpu and weight.dtype in COVERED_DTYPES
+    if not is_covered or weight.layout is not torch.strided or weight.ndim != 2:
+        _logger.info("%s: sparsify needs a matrix of float32 or float64 on the CPU, and leaves this as it is", name)
+    elif weight.numel() >= SMALL_TABLE and _passes_check() and not make_sparsified(weight):
         _logger.warning(
-            "%s: sparsify leaves this table as it is, because it is in use (%s); call sparsify before the model is "
-            "wrapped, compiled or run",
-            usage.name,
-            error,
+            "%s: sparsify leaves this table as it is, because it is in use; call sparsify before the model is wrapped, "
+            "compiled or run",
+            name,
         )
-        return
-    _compat.renew_gradient_hooks(weight)
+
+
+@functools.cache
+def _passes_check() -> bool:
+    fault = find_fault()
+    if fault is not None:
+        _logger.warning("tables train at PyTorch's own speed, because %s", fault)
+    return fault is None

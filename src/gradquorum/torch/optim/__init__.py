@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import math
 import sys
-from abc import ABC
+from abc import ABCMeta
 from collections.abc import Sequence
 from types import ModuleType
 from typing import Any
@@ -81,24 +81,31 @@ class GradQuorumAdagrad(FusedOptimizer, torch.optim.Adagrad):  # type: ignore[mi
         return RowUpdate("adagrad", lr, group["eps"])
 
 
-class GradQuorumAdam(DenseAdam, torch.optim.Adam, ABC):  # type: ignore[misc]
+class _StandIn(ABCMeta):
+    """Makes `Adam` and `AdamW` equal to PyTorch's, also as keys of a dict: up to 0.3.0 they were PyTorch's."""
+
+    def _identity(cls) -> type:
+        return cls.__bases__[-1] if cls.__bases__[0] is DenseAdam else cls
+
+    def __eq__(cls, other: object) -> bool:
+        return other is cls or other is cls._identity()
+
+    def __hash__(cls) -> int:
+        return type.__hash__(cls._identity())
+
+    def __subclasscheck__(cls, other: type) -> bool:
+        return type.__subclasscheck__(cls._identity(), other)
+
+
+class GradQuorumAdam(DenseAdam, torch.optim.Adam, metaclass=_StandIn):  # type: ignore[misc]
     """`torch.optim.Adam` in one pass. After `gradquorum.torch.sparsify`, a step costs time by the touched rows.
 
     It also takes sparse gradients. One of those stands for the dense gradient with zeros, so every row moves.
     """
 
-    @classmethod
-    def __subclasshook__(cls, other: type) -> Any:
-        """Let ``isinstance(optimizer, optim.Adam)`` say what it says with `torch.optim`."""
-        return (cls is GradQuorumAdam and issubclass(other, torch.optim.Adam)) or NotImplemented
 
-
-class GradQuorumAdamW(DenseAdam, torch.optim.AdamW, ABC):  # type: ignore[misc]
+class GradQuorumAdamW(DenseAdam, torch.optim.AdamW, metaclass=_StandIn):  # type: ignore[misc]
     """`torch.optim.AdamW` in one pass. See `Adam`."""
-
-    @classmethod
-    def __subclasshook__(cls, other: type) -> Any:
-        return (cls is GradQuorumAdamW and issubclass(other, torch.optim.AdamW)) or NotImplemented
 
 
 class GradQuorumSparseAdam(FusedOptimizer, torch.optim.SparseAdam):  # type: ignore[misc]

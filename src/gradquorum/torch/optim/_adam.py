@@ -14,7 +14,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 from torch.optim.adam import adam
-from torch.optim.adamw import adamw
+from torch.optim.adamw import AdamW, adamw
 
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Floats
@@ -36,7 +36,7 @@ _LARGE = 1 << 20
 """From so many elements on, the log names a table that is not sparsified."""
 
 _logger = logging.getLogger("gradquorum")
-_have_stepped: weakref.WeakSet[DenseAdam] = weakref.WeakSet()
+_looked_at: weakref.WeakKeyDictionary[DenseAdam, set[tuple[int, int]]] = weakref.WeakKeyDictionary()
 
 
 class DenseAdam(FusedOptimizer):
@@ -50,14 +50,15 @@ class DenseAdam(FusedOptimizer):
             return False
         if not super()._covers_options(group):
             return False
+        if (group["foreach"] or group["fused"]) and _has_repeats(group):  # These do not step one after the other.
+            return False
         is_finite = math.isfinite(group["lr"] + group["eps"] + group["weight_decay"])
         return is_finite and group["eps"] >= _SMALLEST_EPS and all(0 <= beta < 1 for beta in group["betas"])
 
     def _prepare_group(self, group: Group) -> tuple[list[Callable[[], None]], list[Tensor]]:
-        if self not in _have_stepped:
-            _have_stepped.add(self)
-            _log_plain_tables(self.param_groups)
-        if not self._covers_options(group):
+        if _logger.isEnabledFor(logging.INFO):
+            _log_plain_tables(group["params"], _looked_at.setdefault(self, set()))
+        if not self._covers_options(group) or _has_repeats(group):
             return super()._prepare_group(group)
         small, others = [], []
         for parameter in group["params"]:
@@ -81,7 +82,7 @@ class DenseAdam(FusedOptimizer):
         step(parameters, grads, means, squares, [], counts, **options)
 
     def _decouples_decay(self, group: Group) -> bool:
-        return bool(group.get("decoupled_weight_decay", isinstance(self, torch.optim.AdamW)))
+        return bool(group.get("decoupled_weight_decay", isinstance(self, AdamW)))
 
     def _prepare_step(self, group: Group, parameter: Tensor, covers_options: bool) -> Callable[[], None] | None:
         if is_keyed(parameter):
@@ -91,20 +92,18 @@ class DenseAdam(FusedOptimizer):
             )
         state = self.state.get(parameter, {})
         if type(parameter) is SparsifiedWeight and parameter.policy.is_waiting_for(parameter, state):
-            fits = is_covered_gradient(parameter.grad, parameter.memory())  # The rest cannot change while rows wait.
+            fits = is_covered_gradient(parameter.grad, parameter.memory()) and _is_count(state.get("step"))
         else:
             if type(parameter) is SparsifiedWeight:
                 parameter.waiting.end()
             settle(state)
             moments = [state[name] for name in MOMENTS if name in state]
-            is_complete = not state or (len(moments) == 2 and type(state.get("step")) is Tensor)
+            is_complete = not state or (len(moments) == 2 and _is_count(state.get("step")))
             fits = is_complete and is_covered(parameter, moments)
             self._check_state(parameter)
         if covers_options and fits:
             gradient = gradient_of(parameter, negate=group["maximize"], merges=True)
             return partial(self._step_parameter, group, parameter, *gradient)
-        if type(parameter) is SparsifiedWeight:
-            parameter.policy.count_slow_step("its options, its dtype or its device need PyTorch's own Adam")
         return None
 
     def _step_parameter(self, group: Group, parameter: Tensor, ids: NDArray[np.int64] | None, values: Floats) -> None:
@@ -159,21 +158,29 @@ class DenseAdam(FusedOptimizer):
             state.update({name: state[name].clone() for name in MOMENTS if name in state})
 
 
-def _log_plain_tables(groups: Sequence[Group]) -> None:
+def _log_plain_tables(parameters: Sequence[Tensor], looked_at: set[tuple[int, int]]) -> None:
     """Name the tables that `sparsify` would help. An optimizer knows a table only by its gradient's rows of zeros."""
-    if not _logger.isEnabledFor(logging.INFO):
-        return
-    for one in (one for group in groups for one in group["params"]):
+    for one in parameters:
         if type(one) is not torch.nn.Parameter or one.ndim != 2 or one.numel() < _LARGE:
             continue
-        if type(one.grad) is not Tensor or not is_covered(one, []):
+        if (id(one), len(one)) in looked_at or type(one.grad) is not Tensor or not is_covered(one, []):
             continue
+        looked_at.add((id(one), len(one)))
         if one.grad.is_sparse or 0 < one.grad.any(1).sum() < len(one) / 4:
             _logger.info(
-                "a table of %d x %d: steps go over the whole table, because it is not sparsified; call "
-                "gradquorum.torch.sparsify(model), also after replacing its weight",
+                "a table of %d x %d: steps go over the whole table, because it is not sparsified; give "
+                "gradquorum.torch.sparsify its nn.Embedding or the parameter itself, also after replacing it",
                 *one.shape,
             )
+
+
+def _has_repeats(group: Group) -> bool:
+    return len(set(map(id, group["params"]))) < len(group["params"])
+
+
+def _is_count(step: object) -> bool:
+    """Tell whether a state's number of steps is as PyTorch makes it."""
+    return type(step) is Tensor and step.dtype in COVERED_DTYPES and step.is_cpu and not step.ndim
 
 
 def _new_moment(parameter: Tensor) -> Tensor:
@@ -184,11 +191,7 @@ def _new_moment(parameter: Tensor) -> Tensor:
 
 def _is_small_and_plain(parameter: Tensor, state: dict[str, Any]) -> bool:
     """Tell whether PyTorch's fused kernel may step a parameter. That kernel checks neither shapes nor strides."""
-    if (
-        type(parameter) is not torch.nn.Parameter
-        or parameter.numel() >= _SMALL
-        or type(state.get("step")) is not Tensor
-    ):
+    if type(parameter) is not torch.nn.Parameter or parameter.numel() >= _SMALL or not _is_count(state.get("step")):
         return False
     dtype, shape = parameter.dtype, parameter.shape
     for one in parameter.grad, state.get("exp_avg"), state.get("exp_avg_sq"):

@@ -16,6 +16,7 @@ from gradquorum.tables import optimizers
 from gradquorum.torch.optim._steps import FusedStep, KeyedStep, is_covered
 from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight
 from gradquorum.torch.weights.module_table import check_optimizer_state
+from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 Group = dict[str, Any]
 """A group of parameters, with its options."""
@@ -104,12 +105,19 @@ class FusedOptimizer:
             step = self._prepare_step(group, parameter, covers_options)
             if step is None:
                 rest.append(parameter)
+                if type(parameter) is SparsifiedWeight and not parameter.grad.is_sparse:
+                    parameter.policy.count_slow_step(self._why_uncovered(group))
             else:
                 steps.append(step)
         return steps, rest
 
     def _covers_options(self, group: Group) -> bool:
         return engine_name == "native" and not any(group.get(name) for name in self._uncovered_options)
+
+    def _why_uncovered(self, group: Group) -> str:
+        options = [name for name in self._uncovered_options if group.get(name)]
+        cause = options[0] if options else "an extreme option, its state, its dtype or its device"
+        return f"{cause} needs PyTorch's own {type(self).__name__}"
 
     def _skips_zero_rows(self, group: Group) -> bool:
         """Tell whether a dense gradient's rows of zeros change nothing, so that a step may leave them out."""

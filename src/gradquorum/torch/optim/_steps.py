@@ -17,7 +17,7 @@ from gradquorum.core.engine.row_updates import RowUpdate
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables.keyed import KeyedTable
 from gradquorum.torch.bags import merged
-from gradquorum.torch.tensors import COVERED_DTYPES, DTYPES
+from gradquorum.torch.tensors import COVERED_DTYPES, DTYPES, as_array
 from gradquorum.torch.weights.gradients import KeyedGradient, TableGradient, has_rows
 from gradquorum.torch.weights.keyed import KeyedWeight
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
@@ -150,7 +150,7 @@ class KeyedStep(NamedTuple):
 
 def as_matrix(tensor: Tensor) -> Floats:
     """Return the memory of a contiguous tensor as `[rows, width]`. In a vector each number is a row."""
-    array: Floats = tensor.numpy(force=True)
+    array: Floats = as_array(tensor) if type(tensor) in _PLAIN and tensor.numel() else tensor.numpy(force=True)
     if array.ndim == 2:
         return array
     return array.reshape(-1, math.prod(array.shape[1:]))

@@ -107,6 +107,10 @@ class MemberWeight(torch.nn.Parameter):
         with unguarded():
             _GRAD.__set__(self, grad)
 
+    @grad.deleter
+    def grad(self) -> None:
+        self.grad = None
+
     def _arguments(self, memo: Any) -> tuple[Any, ...]:
         """Return the arguments that make another one: for `deepcopy` with its memo, else for `pickle`."""
         raise NotImplementedError

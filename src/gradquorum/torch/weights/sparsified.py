@@ -12,18 +12,25 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
+from torch.optim.adam import Adam
+from torch.optim.adamw import AdamW
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, Floats
 from gradquorum.torch import _compat
+from gradquorum.torch.tensors import as_array
 from gradquorum.torch.weights.base import MemberWeight
+from gradquorum.torch.weights.bypasses import close_bypasses
 from gradquorum.torch.weights.gradients import TableGradient, has_rows
-from gradquorum.torch.weights.waiting import Alias, WaitingRows, Watched, start_watching
+from gradquorum.torch.weights.mappings import is_loaded_checkpoint
+from gradquorum.torch.weights.swapping import become, is_held_by_pytorch
+from gradquorum.torch.weights.waiting import Alias, WaitingRows, Watched
 
 MOMENTS = "exp_avg", "exp_avg_sq"
 """The names of Adam's moments in an optimizer's state."""
 _MOST_TOUCHED = 0.25
 """If a step touches a larger share of the rows, one pass over all of them is quicker."""
+_FOREIGN_MEMORY = "NumPy, a file or another process may have its memory; give it its own: weight.data = weight.clone()"
 
 _logger = logging.getLogger("gradquorum")
 
@@ -40,7 +47,7 @@ class SparsifiedWeight(Watched, torch.nn.Parameter):
 
     def __new__(cls, data: Tensor, requires_grad: bool = True) -> Self:
         """Make one on a tensor's memory, like `torch.nn.Parameter`."""
-        start_watching()
+        close_bypasses()
         _watch_pytorchs_adam()
         self = _compat.make_subclass(cls, data, requires_grad)
         self.waiting = WaitingRows()
@@ -52,6 +59,33 @@ class SparsifiedWeight(Watched, torch.nn.Parameter):
         other.policy.name = self.policy.name
         other.policy.defers = self.policy.defers
         return other
+
+
+@torch.inference_mode(False)
+def make_sparsified(weight: Tensor) -> bool:
+    """Turn a parameter into a `SparsifiedWeight`. Return False if it is in use, as by compiled code."""
+    if weakref.getweakrefs(weight) or is_held_by_pytorch(weight):
+        return False
+    content = SparsifiedWeight(weight.detach(), weight.requires_grad)
+    vars(content).update(weight.users_attributes() if isinstance(weight, Watched) else vars(weight))
+    become(weight, content, weight.grad)
+    return True
+
+
+@torch.inference_mode(False)
+def make_plain(weight: SparsifiedWeight) -> bool:
+    """Undo `make_sparsified`. Return False if the weight is in use; then its rows only stop waiting, for good."""
+    weight.policy.defers = False
+    weight.waiting.end()
+    for moment in weight.policy.watched_moments():
+        become(moment, moment.memory(), None)
+    if is_held_by_pytorch(weight):
+        return False
+    grad = weight.grad
+    if type(grad) is TableGradient:
+        grad = grad.dense()
+    become(weight, weight.as_plain("unsparsify"), grad)
+    return True
 
 
 class Sharing(Protocol):
@@ -78,6 +112,8 @@ class WaitingPolicy:
         self.defers = True
         self.sharing: Sharing | None = None
         self._moments: list[weakref.ref[Tensor]] = []
+        self._looked_at: int | None = None
+        self._is_loaded = False
         self._num_steps = self._num_slow_steps = 0
         self._has_logged = self._has_warned = False
 
@@ -86,6 +122,10 @@ class WaitingPolicy:
         return weight.waiting.table is not None and all(
             name in state and state[name] is moment() for name, moment in zip(MOMENTS, self._moments, strict=True)
         )
+
+    def watched_moments(self) -> list[Alias]:
+        """Return those of the moments that an optimizer still has as watched tensors."""
+        return [moment for one in self._moments if type(moment := one()) is Alias]
 
     def try_step(
         self,
@@ -128,8 +168,8 @@ class WaitingPolicy:
 
     def _begin(self, weight: SparsifiedWeight, state: dict[str, Tensor]) -> str | None:
         """Put watched tensors in the place of the moments, and let rows wait. Or return why they cannot."""
-        if not (self.sharing.has(weight) if self.sharing else _compat.is_allocated_by_pytorch(weight.memory())):
-            return "NumPy, a file or another process may have its memory; give it its own: weight.data = weight.clone()"
+        if not self._owns_memory(weight):
+            return _FOREIGN_MEMORY
         moments = []
         for name in MOMENTS:
             old = weakref.ref(state[name])
@@ -140,11 +180,22 @@ class WaitingPolicy:
             if kept is not None or _compat.num_users(state[name]) > 1 or state[name].is_shared():
                 return f"something else holds the memory of its {name}"
         self._moments = [weakref.ref(one) for one in moments]
-        backlog = weight.waiting.make_backlog(weight.memory().numpy())
+        backlog = weight.waiting.make_backlog(as_array(weight.memory()))
         if self.sharing:
             backlog = self.sharing.share(weight, moments, backlog)
-        weight.waiting.begin(AdamTable(*(one.memory().numpy() for one in (weight, *moments))), backlog)
+        weight.waiting.begin(AdamTable(*(as_array(one.memory()) for one in (weight, *moments))), backlog)
         return None
+
+    def _owns_memory(self, weight: SparsifiedWeight) -> bool:
+        if self.sharing:
+            return self.sharing.has(weight)
+        memory = weight.memory()
+        if _compat.is_allocated_by_pytorch(memory):
+            return True
+        if self._looked_at != memory.data_ptr():  # Looking takes a millisecond, and the file may be deleted later.
+            self._is_loaded = is_loaded_checkpoint(memory.data_ptr())
+            self._looked_at = memory.data_ptr()
+        return self._is_loaded
 
     def count_slow_step(self, reason: str) -> None:
         """Note a step over all rows. Say once why, if that is the rule and not an exception."""
@@ -153,7 +204,8 @@ class WaitingPolicy:
         if self._has_logged or self._num_slow_steps < 3 + self._num_steps // 4:
             return
         self._has_logged = True
-        _logger.info("%s: steps go over the whole table, because %s", self.name, reason)
+        level = logging.WARNING if reason is _FOREIGN_MEMORY else logging.INFO
+        _logger.log(level, "%s: steps go over the whole table, because %s", self.name, reason)
 
     def warn_of_pytorchs(self, name: str) -> None:
         """Say once that PyTorch's optimizer of this name steps the table."""
@@ -171,7 +223,7 @@ def _watch_pytorchs_adam() -> None:
 
 def _check_optimizer(optimizer: torch.optim.Optimizer, *_: object) -> None:
     """Warn a program that calls `sparsify`, but has not changed the import."""
-    if not torch.compiler.is_compiling() and type(optimizer) in (torch.optim.Adam, torch.optim.AdamW):
+    if not torch.compiler.is_compiling() and (type(optimizer) is Adam or type(optimizer) is AdamW):
         for group in optimizer.param_groups:
             for one in group["params"]:
                 if type(one) is SparsifiedWeight and has_rows(one.grad):

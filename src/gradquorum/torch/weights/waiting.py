@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import copy
-import functools
 import sys
+import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, Self, SupportsIndex
 
@@ -17,8 +17,8 @@ from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, Floats
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.torch import _compat
+from gradquorum.torch.tensors import as_array
 from gradquorum.torch.weights.base import NEED_NO_NUMBERS, READ_MEMORY, find, name_of, replaced, users_line
-from gradquorum.torch.weights.gradients import TableGradient
 from gradquorum.torch.weights.row_lookups import LOOKUPS, written_ids
 
 _ROWS_PER_STEP = 64
@@ -29,6 +29,8 @@ _MIN_STEPS, _MAX_STEPS = 16, 1024
 _NEED_NO_ROWS = NEED_NO_NUMBERS | {"stride", "storage_offset", "is_pinned", "is_neg", "is_conj", "new_empty_strided"}
 _MAY_DO_NOTHING = frozenset({"to", "cpu", "float", "double", "type", "type_as", "contiguous"})
 """These often return their argument, or only ask for its dtype. If they do read it, the dispatcher tells."""
+
+_have_waited: weakref.WeakSet[WaitingRows] = weakref.WeakSet()
 
 
 class WaitingRows:
@@ -61,6 +63,7 @@ class WaitingRows:
 
     def begin(self, table: AdamTable, backlog: Backlog) -> None:
         """Let the rows of a table wait from now on. Only watched tensors may have its memory."""
+        _have_waited.add(self)
         self.backlog = backlog
         self.table = table
 
@@ -117,6 +120,13 @@ class WaitingRows:
             self.whole_use = f"{what} at {users_line()}"
 
 
+def use_all_tables(what: str) -> None:
+    """Bring the rows of all tables in this process up to date."""
+    for waiting in list(_have_waited):
+        waiting.note_whole_use(what)
+        waiting.end()
+
+
 def _is_weight_of(table: AdamTable, tensor: Watched) -> bool:
     memory = tensor.memory()
     return (memory.data_ptr(), memory.shape) == (table.weight.ctypes.data, table.weight.shape)
@@ -133,7 +143,7 @@ class Watched(Tensor):
         waiting: the rows of its table.
     """
 
-    OWN_ATTRIBUTES = "waiting", "policy"
+    OWN_ATTRIBUTES = "waiting", "policy", "_is_param"  # The last is how PyTorch marks an `Alias` as a parameter.
 
     waiting: WaitingRows
 
@@ -151,7 +161,7 @@ class Watched(Tensor):
         """Return copies of the current rows, or raise `IndexError`."""
         rows = self.waiting.read(ids)
         if rows is None:
-            return get_engine().gather_rows(self.memory().numpy(), ids, torch.get_num_threads())
+            return get_engine().gather_rows(as_array(self.memory()), ids, torch.get_num_threads())
         return rows
 
     def detach(self) -> Tensor:
@@ -259,27 +269,3 @@ def _alias(function: Callable[[Tensor], Tensor], source: Watched) -> Tensor:
     if source.waiting.table is None and source.waiting.counts_users:
         return memory
     return Alias(memory, source.waiting)
-
-
-@functools.cache
-def start_watching() -> object:
-    """Close the two ways around `Watched`. This waits for the first table, because it imports PyTorch's compiler."""
-    reason = (
-        "the lookups of a table that gradquorum.torch.sparsify has changed run outside the graph; for one graph, load "
-        "the state_dict into a model that is not sparsified"
-    )
-    for kind, name in (
-        (Watched, "__torch_function__"),
-        (Watched, "__torch_dispatch__"),
-        (TableGradient, "__torch_dispatch__"),
-    ):
-        setattr(kind, name, classmethod(_compat.disable_compiler(getattr(kind, name).__func__, reason)))
-    return _compat.watch_data_assignments(_before_assignment)  # The cache keeps the registration alive.
-
-
-def _before_assignment(value: Tensor) -> None:
-    """Prepare for ``other.data = value``, after which a plain tensor has the memory of `value`."""
-    if isinstance(value, Watched):
-        value.waiting.use_whole(value, "an assignment to .data")
-    elif type(value) is TableGradient:
-        value.expose_memory()

@@ -1,0 +1,24 @@
+"""Recognizing the memory of a table that was loaded without a copy."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+
+_ZIP = b"PK\x03\x04"
+
+
+def is_loaded_checkpoint(address: int) -> bool:
+    """Tell whether an address is in a copy-on-write mapping by safetensors or ``torch.load(mmap=True)``.
+
+    Only tensors see such memory, so the use count of their storage tells who does. Outside Linux the answer is no.
+    """
+    with contextlib.suppress(OSError):
+        for line in Path("/proc/self/maps").read_bytes().splitlines():
+            span, rights, _, _, _, *path = line.split(maxsplit=5)
+            start, end = (int(one, 16) for one in span.split(b"-"))
+            if start <= address < end and rights == b"rw-p" and path and path[0].startswith(b"/"):
+                with open(path[0], "rb") as file:
+                    head = file.read(10)
+                return head.startswith(_ZIP) or head[8:] == b'{"'  # In safetensors, JSON follows its length.
+    return False

@@ -1,0 +1,74 @@
+"""A trial of what sparsified tables assume of PyTorch's private names. It takes some milliseconds."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from gradquorum.core.engine import engine_name
+from gradquorum.torch import _compat
+from gradquorum.torch.weights.bypasses import close_bypasses
+from gradquorum.torch.weights.gradients import has_rows
+from gradquorum.torch.weights.sparsified import SparsifiedWeight, make_plain, make_sparsified
+from gradquorum.torch.weights.swapping import is_held_by_pytorch
+
+
+@functools.cache
+def find_fault() -> str | None:
+    """Return why no table can be sparsified in this process and what to do, or None if all is well."""
+    if engine_name != "native":
+        return "gradquorum has no native engine; install it again, with a C++ compiler"
+    try:
+        close_bypasses()
+        # A new thread has none of the caller's modes, such as `no_grad` or a default device.
+        with ThreadPoolExecutor(1) as thread:
+            cause = thread.submit(_first_wrong_assumption).result()
+    except Exception as error:
+        cause = f"{type(error).__name__}: {error}"
+    if cause is None:
+        return None
+    return f"PyTorch {torch.__version__} fails our check ({cause}); upgrade gradquorum, or install an earlier PyTorch"
+
+
+def _first_wrong_assumption() -> str | None:
+    return next((f"expected that {what}" for what, holds in _assumptions() if not holds), None)
+
+
+def _assumptions() -> Iterator[tuple[str, bool]]:
+    memory = torch.ones(4, 2, dtype=torch.float32, device="cpu")
+    others = memory[1:], memory.numpy()
+    yield "views and arrays count as users of a storage", _compat.num_users(memory) == 1 + len(others)
+    yield "a view holds its base", is_held_by_pytorch(memory)
+    del others
+    yield "a tensor alone is one user", _compat.num_users(memory) == 1
+    yield "PyTorch's memory is known as such", _compat.is_allocated_by_pytorch(memory)
+    yield "NumPy's memory is known as such", not _compat.is_allocated_by_pytorch(torch.from_numpy(np.ones(1)))
+
+    table = torch.nn.Embedding.from_pretrained(memory, freeze=False)
+    weight = table.weight
+    hooked: list[Tensor] = []
+    weight.register_hook(hooked.append)
+    make_sparsified(weight)
+    yield "a parameter can change its class", type(weight) is SparsifiedWeight
+    assert isinstance(weight, SparsifiedWeight)
+    table(torch.tensor([1], device="cpu")).sum().backward()
+    yield "a lookup gives a gradient of rows", has_rows(weight.grad)
+    yield "hooks outlast a change of class", len(hooked) == 1
+
+    readers = {
+        "an operator": lambda: torch.as_tensor(weight, dtype=torch.float64),
+        "tolist": weight.tolist,
+        "state_dict": table.state_dict,
+        "an assignment to .data": lambda: setattr(memory, "data", weight),
+    }
+    for name, read in readers.items():
+        weight.waiting.whole_use = None
+        read()
+        yield f"a subclass hears of {name}", weight.waiting.whole_use is not None
+    make_plain(weight)
+    yield "a parameter can become plain again", type(weight) is torch.nn.Parameter

@@ -1,0 +1,153 @@
+"""How a table's numbers get out: `unsparsify`, and PyTorch's savers that read memory in C++."""
+
+import io
+
+import pytest
+
+import gradquorum as gq
+
+torch = pytest.importorskip("torch")
+support = pytest.importorskip("tests.torch.nn.test_sparsify")
+IDS, is_waiting, train, trained = support.IDS, support.is_waiting, support.train, support.trained
+nn, gqt = torch.nn, gq.torch
+
+
+def test_all_tensors_are_plain_and_the_optimizer_goes_on():
+    results = []
+    for is_ours in True, False:
+        model, optimizer = trained(is_ours)
+        weight = model.table.weight
+        weight.note = "mine"
+        weight.register_hook(lambda grad: 2 * grad)
+        assert gqt.unsparsify(gqt.unsparsify(model)).table.weight is weight
+        assert type(weight) is nn.Parameter and vars(weight) == {"note": "mine"}
+        assert {type(one) for one in [weight.grad, *optimizer.state[weight].values()]} == {torch.Tensor}
+        optimizer.step()
+        train(model, optimizer)
+        train(gqt.sparsify(model) if is_ours else model, optimizer)
+        assert not is_ours or is_waiting(weight)
+        results.append(model.state_dict())
+    torch.testing.assert_close(*results)
+    with pytest.raises(gq.InvalidArgumentError, match="model: expected"):
+        gqt.unsparsify(optimizer)
+
+
+@pytest.mark.parametrize("change", [gqt.sparsify, gqt.unsparsify])
+def test_graph_from_before_the_change_reaches_the_weight_and_each_hook_once(change):
+    table, calls = nn.Embedding(9000, 4), []
+    if change is gqt.unsparsify:
+        gqt.sparsify(table)
+    table.weight.register_hook(lambda grad: 3 * grad)
+    table.weight.register_post_accumulate_grad_hook(calls.append)
+    loss, kind = table(IDS).sum(), type(table.weight)
+    assert type(change(table).weight) is not kind
+    loss.backward()
+    assert table.weight.grad.sum() == 3 * 6 * 4 and len(calls) == 1
+
+
+def test_weight_that_is_held_stays_up_to_date_and_is_named(caplog):
+    model, optimizer = trained()
+    view = model.table.weight[:2]
+    gqt.unsparsify(model)
+    assert [message.partition(":")[0] for message in caplog.messages] == ["table.weight"]
+    del view
+    train(model, optimizer)
+    assert not is_waiting(model.table.weight)
+    assert type(gqt.unsparsify(model).table.weight) is nn.Parameter
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
+def test_refused_graph_compiles_and_exports_afterwards():
+    torch.compiler.reset()
+    model, expected = trained()[0], trained(False)[0](IDS)
+    compiled = torch.compile(model, backend="eager", fullgraph=True)
+    with pytest.raises(RuntimeError):
+        compiled(IDS)
+    gqt.unsparsify(model)
+    torch.testing.assert_close(compiled(IDS), expected)
+    torch.testing.assert_close(torch.export.export(model, (IDS,), strict=True).module()(IDS), expected)
+
+
+def loss_of(model, ids):
+    return model(ids).square().sum()
+
+
+def test_open_pool_follows():
+    results = []
+    for changes in [gqt.sparsify, gqt.unsparsify, gqt.sparsify], [id] * 3:
+        model = support.Model()
+        optimizer = gqt.optim.Adam(model.parameters(), 0.1)
+        with gqt.WorkerPool(model, num_workers=1) as pool:
+            for step, _ in enumerate(pool.backward(loss_of, [IDS + 4 * i for i in range(12)])):
+                if step % 4 == 0:
+                    changes[step // 4](model)
+                optimizer.step()
+                optimizer.zero_grad()
+        results.append(model.state_dict())
+    torch.testing.assert_close(*results)
+
+
+def through_file(module, path):
+    module.save(path)
+    return torch.jit.load(path)
+
+
+def through_mobile(module, path):
+    module._save_for_lite_interpreter(path)
+    return torch.jit.load(path)
+
+
+def through_flatbuffer(module, path):
+    torch.jit.save_jit_module_to_flatbuffer(module, path)
+    return torch.jit.jit_module_from_flatbuffer(path)
+
+
+def through_package(module, path):
+    with pytest.MonkeyPatch.context() as patch, torch.package.PackageExporter(path) as exporter:
+        patch.setattr(torch.package.package_exporter, "_gate_torchscript_serialization", False)
+        exporter.extern("**")
+        exporter.save_pickle("model", "model.pkl", module)
+    return torch.package.PackageImporter(path).load_pickle("model", "model.pkl")
+
+
+def through_archive(program, path):
+    torch.export.save(program, path)
+    return torch.export.load(path).module()
+
+
+def script(table):
+    return torch.jit.script(table)
+
+
+def itself(table):
+    return table
+
+
+SAVERS = {
+    "script": (script, through_file),
+    "trace": (lambda table: torch.jit.trace(table, IDS), through_file),
+    "buffer": (script, lambda module, _: torch.jit.load(io.BytesIO(module.save_to_buffer()))),
+    "mobile": (script, through_mobile),
+    "flatbuffer": (script, through_flatbuffer),
+    "frozen": (script, lambda module, path: through_file(torch.jit.freeze(module.eval()), path)),
+    "packaged script": (script, through_package),
+    "package": (itself, through_package),
+    "export": (lambda table: torch.export.export(table, (IDS,), strict=False), through_archive),
+    "dlpack": (itself, lambda table, _: torch.from_dlpack(torch.to_dlpack(table.weight.data)).clone().__getitem__),
+}
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning", "ignore::UserWarning")
+@pytest.mark.parametrize("made_at", [0, 3])
+@pytest.mark.parametrize(("make", "reload"), SAVERS.values(), ids=SAVERS)
+def test_no_saver_writes_a_row_that_is_behind(make, reload, made_at, tmp_path):
+    table = gqt.sparsify(nn.Embedding.from_pretrained(torch.zeros(40000, 1), freeze=False))
+    optimizer = gqt.optim.Adam(table.parameters(), 1.0)
+    for row in range(4):
+        optimizer.zero_grad()
+        table(torch.tensor(row)).backward()
+        optimizer.step()
+        if row == made_at:
+            module = make(table)
+    saved = reload(module, str(tmp_path / "model.pt2"))(IDS).ravel().tolist()
+    assert saved == pytest.approx([-2.612, -1.791, -1.162, -0.581, 0, 0], abs=1e-3)
