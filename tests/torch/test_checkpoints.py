@@ -5,10 +5,12 @@ import contextlib
 import copy
 import errno
 import functools
+import gc
 import math
 import os
 import resource
 import signal
+import tempfile
 import tracemalloc
 from pathlib import Path
 
@@ -16,6 +18,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
+from gradquorum.core.engine import get_engine
 from gradquorum.ray import Target
 from gradquorum.tables import checkpoint
 
@@ -28,6 +31,7 @@ nn = torch.nn
 
 BATCHES = models.BATCHES
 GOLDEN = Path(__file__).with_name("golden_checkpoint")
+GOLDEN_SPLIT = GOLDEN.with_name("golden_checkpoint_3")
 ADAGRAD = functools.partial(optim.Adagrad, initial_accumulator_value=0.5)
 
 
@@ -157,7 +161,8 @@ def test_folder_of_another_model_is_refused_and_changes_nothing(part, make_part,
     models.assert_same(state_of(*training), state_of(*trained()))
 
 
-def test_damage_to_any_file_is_refused_and_changes_nothing(tmp_path):
+def test_damage_to_any_file_is_refused_and_changes_nothing(tmp_path, monkeypatch):
+    monkeypatch.setattr(checkpoint, "SPLIT_BYTES", 12)  # Some tensors get files of their own.
     training = trained()
     for folder in tmp_path, tmp_path / "none":
         with pytest.raises(FileNotFoundError, match="expected a folder with a checkpoint"):
@@ -248,6 +253,261 @@ def test_t7_keyed_table_under_a_limit_of_file_size_names_the_limit():
         gqt.KeyedEmbedding(1)
 
 
+@pytest.fixture
+def no_collector():
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.fixture
+def small_pieces(monkeypatch):
+    """Treat the tensors of small models as large ones."""
+    monkeypatch.setattr(checkpoint, "SPLIT_BYTES", 12)
+    monkeypatch.setattr(checkpoint, "_SPLIT_PART_BYTES", 40)
+
+
+def train_table(table, optimizer, steps):
+    batches = [torch.tensor([step, step % 3]) for step in steps]
+    models.train(lambda ids: (table(ids) - 1).square().sum(), optimizer, batches)
+
+
+@pytest.mark.parametrize("has_hook", [False, True])
+def test_k1_each_save_costs_one_slow_step_and_resumes_with_the_same_bits(has_hook, no_collector, tmp_path, monkeypatch):
+    def run(table, optimizer, start):
+        for first in range(start, 300, 100):
+            slow_steps.clear()
+            train_table(table, optimizer, range(first, first + 100))
+            assert len(slow_steps) == 1
+            gqt.save_checkpoint(tmp_path / str(first + 100), table, optimizer)
+        return state_of(table, optimizer)
+
+    def make():
+        table = gqt.sparsify(nn.Embedding(1 << 16, 4))
+        if has_hook:
+            table.register_load_state_dict_post_hook(lambda *_: None)
+        return table, optim.Adam(table.parameters(), lr=0.1)
+
+    slow_steps = []
+    step_all_rows = get_engine().step_adam
+    monkeypatch.setattr(get_engine(), "step_adam", lambda *args: slow_steps.append(step_all_rows(*args)))
+    expected = run(*(original := make()), 0)
+    for resumed in make(), original:
+        gqt.load_checkpoint(tmp_path / "100", *resumed)
+        models.assert_same(run(*resumed, 100), expected)
+
+
+class Lookahead(torch.optim.Optimizer):
+    def __init__(self, optimizer):
+        self.optimizer = optimizer
+        self.count = 0
+        self.fast = [one for one in self.param_groups[0]["params"] if one.numel()]
+        self.slow = [one.detach().clone() for one in self.fast]
+
+    @property
+    def param_groups(self):
+        return self.optimizer.param_groups
+
+    def zero_grad(self):
+        self.optimizer.zero_grad()
+
+    @torch.no_grad()
+    def step(self):
+        self.optimizer.step()
+        self.count += 1
+        if self.count % 3 == 0:
+            for fast, slow in zip(self.fast, self.slow, strict=True):
+                fast.copy_(slow.lerp_(fast, 0.5))
+
+    def state_dict(self):
+        return {"inner": self.optimizer.state_dict(), "slow": self.slow, "count": self.count}
+
+    def load_state_dict(self, state):
+        self.optimizer.load_state_dict(state["inner"])
+        self.slow = state["slow"]
+        self.count = state["count"]
+
+
+class Counting(optim.Adagrad):
+    def step(self):
+        super().step()
+        for state in self.state.values():
+            state["count"] = state.get("count", 0) + 1
+
+
+def with_lookahead(parameters):
+    return Lookahead(ADAGRAD(parameters))
+
+
+@pytest.mark.parametrize("loaded_at", [0, 7])
+@pytest.mark.parametrize("make", [with_lookahead, Counting, lambda parameters: Lookahead(with_lookahead(parameters))])
+def test_k2_wrappers_and_subclasses_get_all_their_state_back(make, loaded_at, small_pieces, tmp_path):
+    gqt.save_checkpoint(tmp_path, *trained(make))
+    gqt.load_checkpoint(tmp_path, *(loaded := trained(make, loaded_at, seed=1)))
+    models.train(*loaded, BATCHES[5:10])
+    models.assert_same(state_of(*loaded), state_of(*trained(make, 10)))
+
+
+@pytest.mark.parametrize(("saver", "loader"), [(with_lookahead, ADAGRAD), (ADAGRAD, with_lookahead)])
+def test_k2_inner_optimizer_loads_if_only_one_side_has_the_wrapper(saver, loader, tmp_path):
+    gqt.save_checkpoint(tmp_path, *trained(saver, 2))
+    model, optimizer = trained(loader, 0)
+    gqt.load_checkpoint(tmp_path, model, optimizer)
+    models.assert_same(state_of(model, getattr(optimizer, "optimizer", optimizer)), state_of(*trained(num_steps=2)))
+
+
+@pytest.mark.parametrize(
+    ("prepare", "make"),
+    [
+        (gqt.sparsify, optim.Adam),
+        (gqt.sparsify, lambda parameters: Lookahead(optim.AdamW(parameters))),
+        (nn.Module.bfloat16, torch.optim.RMSprop),
+    ],
+)
+def test_k3_any_large_table_is_saved_and_loaded_without_a_copy(prepare, make, no_collector, tmp_path, monkeypatch):
+    monkeypatch.setattr(checkpoint, "_SPLIT_PART_BYTES", 4 << 20)
+    table = prepare(nn.Embedding.from_pretrained(torch.zeros(140_000, 64), freeze=False))
+    optimizer = make(table.parameters())
+    train_table(table, optimizer, range(2))
+    expected = table(torch.arange(5)).detach()
+    for call in gqt.save_checkpoint, gqt.load_checkpoint:
+        Path("/proc/self/clear_refs").write_text("5")  # This resets the peak.
+        before = status_bytes("VmHWM")
+        call(tmp_path, table, optimizer)
+        assert status_bytes("VmHWM") - before < 16 << 20
+        models.assert_same(table(torch.arange(5)), expected)
+        train_table(table, optimizer, [4])
+
+
+MORE = [b"\xff", 1j, torch.int8, torch.device("cpu"), torch.Size([2]), collections.deque([1], 3)]
+MORE += [collections.defaultdict(list, a=[1])]
+
+
+def tied_training(num_steps):
+    table = nn.Embedding.from_pretrained(torch.arange(14.0).view(7, 2), freeze=False)
+    table.head = nn.Linear(2, 7, bias=False)
+    table.head.weight = table.weight
+    optimizer = Lookahead(optim.Adam(table.parameters(), lr=0.5))
+    train_table(table, optimizer, range(num_steps))
+    return table, optimizer
+
+
+def test_k3_table_under_adam_loads_and_is_served_also_from_the_first_folder_of_format_3(tmp_path):
+    gqt.save_checkpoint(tmp_path, *(saved := tied_training(4)), extra=MORE)
+    for folder in tmp_path, GOLDEN_SPLIT:
+        extra = gqt.load_checkpoint(folder, *(loaded := tied_training(0)))
+        assert repr(extra) == repr(MORE)
+        torch.testing.assert_close(state_of(*loaded), state_of(*saved))
+        models.assert_same(gq.load_tables(folder).export("weight"), loaded[0].weight.detach().numpy())
+
+
+def test_k6_extra_takes_pytorchs_version_and_large_values(small_pieces, tmp_path):
+    gqt.save_checkpoint(tmp_path, nn.ReLU(), extra=[torch.__version__, TENSORS])
+    version, tensors = gqt.load_checkpoint(tmp_path, nn.ReLU())
+    assert version == str(torch.__version__)
+    models.assert_same(tensors, TENSORS)
+
+
+def test_weight_in_extra_does_not_follow_the_resumed_training(small_pieces, tmp_path):
+    table, optimizer = tied_training(1)
+    gqt.save_checkpoint(tmp_path, table, extra=table.state_dict())
+    best = gqt.load_checkpoint(tmp_path, table)
+    train_table(table, optimizer, [1])
+    models.assert_same(best, tied_training(1)[0].state_dict())
+
+
+def refuse(*_):
+    raise LookupError("refused")
+
+
+@pytest.mark.filterwarnings("ignore:(?s).*(deprecated|reduce_range)")
+def test_k4_observers_of_quantization_resize_themselves(tmp_path):
+    def make():
+        model = nn.Sequential(nn.Linear(3, 4))
+        model.qconfig = torch.ao.quantization.get_default_qat_qconfig()
+        return torch.ao.quantization.prepare_qat(model)
+
+    gqt.save_checkpoint(tmp_path, model := make())
+    model(torch.randn(5, 3))
+    gqt.save_checkpoint(tmp_path, model)
+    before = copy.deepcopy((loaded := make()).state_dict())
+    with loaded.register_load_state_dict_post_hook(refuse), pytest.raises(LookupError, match="refused"):
+        gqt.load_checkpoint(tmp_path, loaded)
+    models.assert_same(loaded.state_dict(), before)
+    gqt.load_checkpoint(tmp_path, loaded)
+    models.assert_same(loaded.state_dict(), model.state_dict())
+
+
+class Vocabulary(nn.Module):
+    def __init__(self, size):
+        super().__init__()
+        self.words = torch.arange(size)
+
+    def get_extra_state(self):
+        return self.words
+
+    def set_extra_state(self, state):
+        self.words = state
+
+
+@pytest.mark.parametrize("make", [optim.SparseAdam, with_lookahead])
+@pytest.mark.parametrize("culprit", ["set_extra_state", "module's hook", "optimizer's hook"])
+def test_k4_load_in_which_the_users_code_raises_changes_nothing(culprit, make, small_pieces, tmp_path):
+    def with_words(num_steps, seed=0):
+        model, optimizer = trained(make, num_steps, seed)
+        model.first = Vocabulary(3 + seed)
+        model.second = Vocabulary(1)
+        return model, optimizer
+
+    gqt.save_checkpoint(tmp_path, *with_words(9, seed=1))
+    model, optimizer = with_words(5)
+    if culprit == "set_extra_state":
+        model.second.set_extra_state = refuse
+    elif culprit == "module's hook":
+        model.register_load_state_dict_post_hook(refuse)
+    else:
+        getattr(optimizer, "optimizer", optimizer).register_load_state_dict_post_hook(refuse)
+    with pytest.raises(LookupError, match="refused"):
+        gqt.load_checkpoint(tmp_path, model, optimizer)
+    models.train(model, optimizer, BATCHES[5:7])
+    models.assert_same(state_of(model, optimizer), state_of(*with_words(7)))
+
+
+def test_k4_hook_runs_once_and_sees_the_loaded_tables_even_without_a_backup(tmp_path, monkeypatch, caplog):
+    def look(model, keys):
+        assert keys == ([], [])
+        seen.append([model.fixed.weight.clone(), model.user(models.IDS)])
+
+    seen = []
+    gqt.save_checkpoint(tmp_path, saved := trained()[0])
+    look(saved, ([], []))
+    (model := Model(1)).register_load_state_dict_post_hook(look)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "none"))
+    gqt.load_checkpoint(tmp_path, model)
+    models.assert_same(seen[1:], seen[:1])
+    assert "could not be kept on disk" in caplog.text
+
+
+def test_k4_hook_may_rename_and_skip_entries_but_another_model_is_still_refused(small_pieces, tmp_path):
+    def convert(model, state, *_):
+        state["new.weight"] = state.pop("old.weight")
+        state["kept.weight"] = model.kept.weight
+
+    def make(**sizes):
+        return nn.ModuleDict({name: nn.Embedding(size, 2) for name, size in sizes.items()})
+
+    (model := make(new=7, kept=7)).register_load_state_dict_pre_hook(convert)
+    before = copy.deepcopy(model.state_dict())
+    for other in make(old=8, kept=7), make(old=7, kept=7, more=1):
+        gqt.save_checkpoint(tmp_path, other)
+        with pytest.raises(gq.InvalidArgumentError, match="another model"):
+            gqt.load_checkpoint(tmp_path, model)
+        models.assert_same(model.state_dict(), before)
+    gqt.save_checkpoint(tmp_path, saved := make(old=7, kept=7))
+    gqt.load_checkpoint(tmp_path, model)
+    models.assert_same(model.state_dict(), before | {"new.weight": saved.old.weight})
+
+
 def train_in(pool, optimizer, batches):
     for _ in pool.backward(lambda model, ids: model(ids), batches):
         optimizer.step()
@@ -279,6 +539,8 @@ def test_one_folder_goes_through_any_number_of_shards_and_back(ray_pool, make, t
             train_in(pool, optimizer, BATCHES[:1])
             done = gqt.load_checkpoint(tmp_path, model, optimizer)
             train_in(pool, optimizer, BATCHES[done : done + 3])
+            with model.register_load_state_dict_post_hook(refuse), pytest.raises(LookupError, match="refused"):
+                gqt.load_checkpoint(tmp_path, model, optimizer)
             with pool.gathered(meta=False):
                 model.load_state_dict(model.state_dict())
             gqt.save_checkpoint(tmp_path, model, optimizer, extra=done + 3)

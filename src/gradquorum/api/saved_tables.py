@@ -55,9 +55,19 @@ def _load(folder: str) -> Parameters:
             name: TableLayout(TableSpec(saved.shape, np.dtype(saved.dtype)), keying=saved.keying)
             for name, saved in manifest.tables.items()
         }
+        split = {
+            name.removeprefix(checkpoint.TABLE_PREFIX): array
+            for name, array in manifest.split.items()
+            if name.startswith(checkpoint.TABLE_PREFIX)
+        }
+        layouts |= {name: TableLayout(TableSpec(array.shape, np.dtype(array.dtype))) for name, array in split.items()}
         check_fit(sum(layout.num_bytes for layout in layouts.values()), available_bytes())
         view = TableView(layouts, Options())
-        checkpoint.verify_tables(view.tables, folder, manifest)
-        checkpoint.load_tables(view.tables, folder, manifest)
+        members = {name: view.tables[name] for name in manifest.tables}
+        checkpoint.verify_tables(members, folder, manifest)
+        checkpoint.load_tables(members, folder, manifest)
+        for name, array in split.items():
+            for at, rows in checkpoint.read_split(folder, array):
+                view.tables[name].restore({"ids": np.arange(at.start, at.stop), "rows": rows})
     view.freeze(manifest.step)
     return read_only(Parameters, {name: layout.spec for name, layout in layouts.items()}, view)

@@ -27,8 +27,8 @@ from gradquorum.tables.table import TableLayout
 
 MANIFEST = "manifest.safetensors"
 _FORMAT = "gradquorum.parameters"
-_VERSIONS = "1", "2"
-"""Only a checkpoint with keyed tables has the second."""
+_VERSIONS = "1", "2", "3"
+"""A checkpoint has the lowest that can hold it: keyed tables need the second, and split arrays the third."""
 PART_NAME = r"(?:rows|rest)-[0-9a-f]{16}-[0-9]+\.safetensors"
 HALF_WRITTEN = ".gradquorum-parameters.tmp"
 """Unlike the suffix of a round's file, which others may be writing in the same folder."""
@@ -38,6 +38,11 @@ _PART_BYTES = 64_000_000 - (1 << 16)
 _PART_ROWS = 1 << 20
 """Bounds the temporaries for the ids of narrow rows."""
 _PIECE_BYTES = 1 << 19
+SPLIT_BYTES = 1 << 20
+"""An array of the rest has files of its own from this size on."""
+_SPLIT_PART_BYTES = 16_000_000
+TABLE_PREFIX = "table:"
+"""Begins the name of an array of the rest that `load_tables` opens. Such an array is split whatever its size."""
 
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 
@@ -82,6 +87,14 @@ class SavedTable(msgspec.Struct, omit_defaults=True):
             raise ValueError("expected the settings of a keyed table for a table without a size, and for no other")
 
 
+class SplitArray(msgspec.Struct):
+    """The manifest's entry for an array of the rest that is cut into files along its first dimension."""
+
+    shape: Annotated[tuple[_Count, ...], msgspec.Meta(min_length=1)]
+    dtype: Literal["uint8", "float32", "float64"]
+    parts: list[Part]
+
+
 class Manifest(msgspec.Struct, omit_defaults=True):
     """The table of contents of a checkpoint."""
 
@@ -92,11 +105,13 @@ class Manifest(msgspec.Struct, omit_defaults=True):
     writer: str = "another program"
     rest: Part | None = None
     """What a model has beside its tables. Only the adapter that wrote it reads it."""
+    split: dict[str, SplitArray] = {}
 
     @property
     def files(self) -> set[str]:
         """The names of the files that it lists."""
         files = {part.file for table in self.tables.values() for part in table.parts}
+        files.update(part.file for array in self.split.values() for part in array.parts)
         if self.rest is not None:
             files.add(self.rest.file)
         return files
@@ -170,10 +185,18 @@ def write_table(folder: str, table: Storable, layout: TableLayout) -> SavedTable
     return saved
 
 
-def write_rest(folder: str, arrays: Mapping[str, NDArray[Any]]) -> Part:
-    """Write what a model has beside its tables to a new file."""
-    name = f"rest-{secrets.token_hex(8)}-0.safetensors"
-    return Part(name, _write(folder, name, arrays, format=f"{_FORMAT}.rest"))
+def write_rest(folder: str, arrays: Mapping[str, NDArray[Any]], manifest: Manifest) -> None:
+    """Write what a model has beside the members to new files, and list those in the manifest."""
+
+    def write(content: Mapping[str, NDArray[Any]]) -> Part:
+        file = f"rest-{secrets.token_hex(8)}-0.safetensors"
+        return Part(file, _write(folder, file, content, format=f"{_FORMAT}.rest"))
+
+    for name, array in arrays.items():
+        if name.startswith(TABLE_PREFIX) or (array.dtype == np.uint8 and array.nbytes >= SPLIT_BYTES):
+            parts = [write({"rows": array[at]}) for at in slices(len(array), _SPLIT_PART_BYTES // array[0].nbytes)]
+            manifest.split[name] = SplitArray(array.shape, cast(Any, array.dtype.name), parts)
+    manifest.rest = write({name: array for name, array in arrays.items() if name not in manifest.split})
 
 
 def _write(folder: str, name: str, arrays: Mapping[str, NDArray[Any]], **metadata: str) -> str:
@@ -199,6 +222,8 @@ def write_manifest(file: IO[bytes], manifest: Manifest) -> None:
     """Write a manifest to an empty file."""
     arrays = {"manifest": np.frombuffer(msgspec.json.encode(manifest), np.uint8)}
     version = _VERSIONS[any(table.keying for table in manifest.tables.values())]
+    if manifest.split:
+        version = _VERSIONS[2]
     write_content(file, make_header(arrays, {"format": _FORMAT, "version": version}), arrays)
 
 
@@ -298,7 +323,7 @@ def read_manifest(folder: str) -> Manifest:
         raise InvalidArgumentError(f"{path}: expected the manifest of Parameters, got a file with {metadata}")
     if metadata.get("version") not in _VERSIONS:
         raise InvalidArgumentError(
-            f"{path}: expected version 1 or 2 of the format, got {metadata.get('version')}; upgrade gradquorum"
+            f"{path}: expected version 1, 2 or 3 of the format, got {metadata.get('version')}; upgrade gradquorum"
         )
     try:
         return msgspec.json.decode(arrays["manifest"].tobytes(), type=Manifest)
@@ -309,13 +334,28 @@ def read_manifest(folder: str) -> Manifest:
 
 
 def read_rest(folder: str, manifest: Manifest) -> dict[str, NDArray[Any]]:
-    """Return what `write_rest` was given. Raises like `folder.opened`."""
+    """Return the arrays that `write_rest` has not split. Raises like `folder.opened`."""
     if manifest.rest is None:
         raise InvalidArgumentError(
             f"{folder}: expected the checkpoint of a model, got one of Parameters; open it with Parameters.load or "
             "gq.load_tables"
         )
     return _read_listed(os.path.join(folder, manifest.rest.file), manifest.rest)
+
+
+def read_split(folder: str, saved: SplitArray) -> Iterator[tuple[slice, NDArray[Any]]]:
+    """Yield the rows in each file of an array, after their place in it. Raises like `folder.opened`."""
+    start = 0
+    for part in saved.parts:
+        path = os.path.join(folder, part.file)
+        rows = np.atleast_1d(_read_listed(path, part).get("rows", False))
+        if (rows.shape[1:], rows.dtype.name) != (saved.shape[1:], saved.dtype) or start + len(rows) > saved.shape[0]:
+            raise InvalidArgumentError(f"{path}: expected rows of an array {list(saved.shape)}, got other arrays")
+        yield slice(start, start + len(rows)), rows
+        start += len(rows)
+        del rows  # Otherwise two files would be in memory while the next one is read.
+    if start != saved.shape[0]:
+        raise InvalidArgumentError(f"{folder}: expected {saved.shape[0]} rows of an array, got {start}: it is damaged")
 
 
 def _read_listed(path: str, part: Part) -> dict[str, NDArray[Any]]:

@@ -98,7 +98,7 @@ def save(
             with replacing(os.path.join(folder, MANIFEST), suffix=HALF_WRITTEN) as file:
                 manifest = write()
                 if rest is not None:
-                    manifest.rest = checkpoint.write_rest(folder, rest)
+                    checkpoint.write_rest(folder, rest, manifest)
                 manifest.training, manifest.writer = history.training, _this_process()
                 if is_automatic:
                     _check_finite(folder, _own_manifest(folder, history), manifest)

@@ -1,1 +1,1 @@
-"""A model and its optimizers in a checkpoint folder: the tables piece by piece, and the rest as one file."""
+"""A model and its optimizers in a checkpoint folder, which is written and read piece by piece."""

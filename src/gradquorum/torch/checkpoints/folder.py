@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, cast
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from gradquorum.api.internal import tables_of
@@ -20,9 +20,13 @@ from gradquorum.tables import folder as folders
 from gradquorum.tables.checkpoint import Manifest
 from gradquorum.tables.settings import check_folder
 from gradquorum.targets.ray.client.store import ShardStore
-from gradquorum.torch.checkpoints.rest import Rest
+from gradquorum.torch.checkpoints.backup import backed_up
+from gradquorum.torch.checkpoints.model import ModelState
+from gradquorum.torch.checkpoints.optimizers import OptimizerStates, innermost_of
 from gradquorum.torch.checkpoints.tables import LocalTable
+from gradquorum.torch.checkpoints.trees import Decoder, Encoder
 from gradquorum.torch.modules import Usage, check_model, survey
+from gradquorum.torch.pool.ray.lost import only_looking
 from gradquorum.torch.pool.ray.optimizers import check_optimizers
 from gradquorum.torch.weights.base import MemberWeight
 from gradquorum.torch.weights.keyed import KeyedWeight, is_keyed
@@ -38,7 +42,7 @@ def save_checkpoint(
 ) -> None:
     """Write a model and its optimizer's state to a folder, without a copy of its tables.
 
-    Keyed tables and embeddings with ``sparse=True`` are written piece by piece; in a pool on Ray, by the shards. The
+    Tables and other large tensors are written piece by piece; in a pool on Ray, the shards write their tables. The
     folder holds the old checkpoint or the new one at any moment. `gradquorum.load_tables` opens it, too.
 
     Args:
@@ -64,7 +68,7 @@ def save_checkpoint(
     path = check_folder("folder", folder)
     check_model(model)
     try:
-        _save(path, model, _unwrapped(optimizer), extra)
+        _save(path, model, check_optimizers(optimizer), extra)
     except OSError as error:
         if error.errno is None:
             raise
@@ -86,13 +90,13 @@ def load_checkpoint(
         FileNotFoundError: no save to this folder has been completed.
         InvalidArgumentError: the checkpoint is damaged, or of another model or optimizer.
         ResourceExhaustedError: the tables do not fit into memory. After any of these errors model and optimizer are as
-            they were, because all files are verified first.
+            they were, because all files are verified first. So they are if a hook, or other code of theirs, raises.
     """
     path = check_folder("folder", folder)
     check_model(model)
     if not os.path.exists(path) or not folders.can_resume(path):
         raise FileNotFoundError(f"{path}: expected a folder with a checkpoint, got no {checkpoint.MANIFEST} there")
-    return _load(path, model, _unwrapped(optimizer))
+    return _load(path, model, check_optimizers(optimizer))
 
 
 @folders.waiting_for_lock
@@ -103,7 +107,11 @@ def _save(folder: str, model: nn.Module, optimizers: list[Optimizer], extra: obj
     local = {}
     if not sharded:
         local = _local_tables([one for one in usages if one.has_sparse_gradients], optimizers)
-    content = Rest(model, optimizers, [*sharded, *(table.weight for table in local.values())]).encode(extra)
+    members = [*sharded, *(table.weight for table in local.values())]
+    with _left_out(members):
+        model_state = ModelState(model, members)
+        values = model_state.to_save() | OptimizerStates(model, optimizers, members).to_save()
+    content = Encoder(model_state.tables(usages)).to_arrays(values | {"extra": extra})
 
     def write() -> Manifest:
         return Manifest(0, {name: table.write(folder) for name, table in local.items()})
@@ -131,27 +139,49 @@ def _load(folder: str, model: nn.Module, optimizers: list[Optimizer]) -> object:
             local = _local_tables(wanted, optimizers)
             remedy = "give a model and optimizers like those that were saved, or no optimizer to load only the model"
             checkpoint.check_layouts(folder, manifest, {name: table.layout for name, table in local.items()}, remedy)
-        rest = Rest(model, optimizers, [*sharded, *(table.weight for table in local.values())])
-        saved = rest.decode(folder, checkpoint.read_rest(folder, manifest))
+        members = [*sharded, *(table.weight for table in local.values())]
+        stack.enter_context(_left_out(members))
+        stack.enter_context(only_looking())
+
+        decoder = Decoder(folder, manifest)
+        model_state = ModelState(model, members)
+        optimizer_states = OptimizerStates(model, optimizers, members)
+        model_state.read(folder, decoder)
+        optimizer_states.read(folder, decoder)
+        extra = decoder.read(extra=None)["extra"]
+        decoder.verify()
         destinations = {name: table.destination() for name, table in local.items()}
         checkpoint.verify_tables(destinations, folder, manifest)
+
+        if model_state.may_refuse() or optimizer_states.may_refuse():
+            stack.enter_context(backed_up(folder, model, optimizers, [model_state.current, optimizer_states.current]))
+        # The tables come first, because modules and hooks may compute something from what has been loaded.
         if sharded:
             with sharded[0].current() as params:
                 store_of(params).restore(folder)
-        rest.restore(saved)
         checkpoint.load_tables(destinations, folder, manifest)
-        for name, table in local.items():
-            table.adopt(destinations[name])
-    return saved["extra"]
+        decoder.fill()
+        model_state.load(folder)
+        optimizer_states.load({id(one.weight): one.loaded_state(destinations[name]) for name, one in local.items()})
+        for table in local.values():
+            table.finish_load()
+    return extra
 
 
-def _unwrapped(given: object) -> list[Optimizer]:
-    """Return the optimizers without the wrappers that accelerate and Lightning put around them."""
-    return [getattr(one, "optimizer", one) for one in check_optimizers(given)]
+@contextlib.contextmanager
+def _left_out(members: Iterable[Tensor]) -> Iterator[None]:
+    """Keep the folder's members from copying themselves into a `state_dict`, and from refusing one."""
+    with contextlib.ExitStack() as undo:
+        for weight in members:
+            if isinstance(weight, (KeyedWeight, ShardedWeight)):
+                undo.callback(setattr, weight, "passes_for_meta", weight.passes_for_meta)
+                weight.passes_for_meta = True
+        yield
 
 
 def _local_tables(usages: Iterable[Usage], optimizers: list[Optimizer]) -> dict[str, LocalTable]:
-    return {usage.name: table for usage in usages if (table := LocalTable.of(usage, optimizers))}
+    inner = [innermost_of(one) for one in optimizers]
+    return {usage.name: table for usage in usages if (table := LocalTable.of(usage, inner))}
 
 
 def _sharded_tables(usages: list[Usage]) -> list[ShardedWeight]:

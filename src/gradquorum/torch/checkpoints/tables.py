@@ -91,18 +91,20 @@ class LocalTable:
         columns = columns_of(self._name, self.weight, self._state(), self._rule)
         return _Columns(self.layout, {name: np.require(array, requirements="W") for name, array in columns.items()})
 
-    def adopt(self, loaded: checkpoint.Storable) -> None:
-        """Give the optimizer the state that has been loaded into the `destination`."""
+    def loaded_state(self, loaded: checkpoint.Storable) -> dict[str, Any]:
+        """Return the optimizer's state on the memory of the `destination`."""
         if isinstance(loaded, _Columns):
-            torch.autograd.graph.increment_version(self.weight)
             columns = loaded.columns
         else:
             columns = {name: np.empty((0, width), self.layout.spec.dtype) for name, width in self.layout.widths.items()}
-        state = state_of(columns, loaded.num_updates, self._rule)
+        return state_of(columns, loaded.num_updates, self._rule)
+
+    def finish_load(self) -> None:
+        """Tell a keyed table whose state it has now, and autograd that an ordinary one has changed."""
         if isinstance(self.weight, KeyedWeight):
-            self.weight.own.set_state_owner(state)
-        if self._optimizer is not None and state:
-            self._optimizer.state[self.weight] = state
+            self.weight.own.set_state_owner(self._state())
+        else:
+            torch.autograd.graph.increment_version(self.weight)
 
 
 class _Columns:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping
 from enum import Enum
 from typing import Any
@@ -15,112 +15,208 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.system import pages
+from gradquorum.tables import checkpoint
 
 Arrays = dict[str, NDArray[Any]]
 
 _SCALARS: dict[type, Callable[[Any], object]] = {str: str.__str__, int: int.__int__, float: float.__float__}
 """These give the plain value of a subclass, such as that of ``torch.__version__``."""
-_SEQUENCES: dict[str, type[list[Any] | tuple[Any, ...] | set[Any]]] = {"list": list, "tuple": tuple, "set": set}
+_TEXTS: dict[str, type] = {"float": float, "complex": complex, "device": torch.device}
+"""These are made again from their `str`."""
+_SEQUENCES: dict[str, Any] = {"list": list, "size": torch.Size, "tuple": tuple, "set": set}
 _MAPPINGS: dict[str, type[dict[Any, Any]]] = {"counter": Counter, "dict": dict}
 """`MultiStepLR` has a `Counter`."""
+_FACTORIES: dict[str, Any] = {kind.__name__: kind for kind in (dict, list, set, int, float)}
+"""A `defaultdict` with another factory comes back as a dict."""
 
 
-def to_arrays(values: Mapping[str, object]) -> Arrays:
-    """Return the tensors among some values, on their own memory, and under ``tree`` all else as JSON.
-
-    Raises:
-        InvalidArgumentError: a value is of another kind. The message gives its path.
-    """
-    encoder = _Encoder()
-    tree = {name: encoder.encode(name, value) for name, value in values.items()}
-    return encoder.arrays | {"tree": np.frombuffer(msgspec.json.encode(tree), np.uint8)}
+def has_plain_values(tensor: Tensor) -> bool:
+    """Tell whether `bytes_of` takes a tensor."""
+    return tensor.layout is torch.strided and not (tensor.is_quantized or tensor.is_meta or tensor.is_nested)
 
 
-def from_arrays(folder: str, arrays: Arrays) -> dict[str, Any]:
-    """Return what `to_arrays` was given, with its tensors on the CPU."""
-    decoder = _Decoder(arrays)
-    try:
-        return {name: decoder.decode(node) for name, node in msgspec.json.decode(arrays["tree"].tobytes()).items()}
-    except (KeyError, TypeError, ValueError) as error:
-        raise InvalidArgumentError(
-            f"{folder}: expected values of known kinds, got {error!r}; upgrade gradquorum and PyTorch"
-        ) from error
+def bytes_of(tensor: Tensor) -> NDArray[np.uint8]:
+    """Return a tensor's bytes, on its own memory if it is contiguous. NumPy lacks some of PyTorch's dtypes."""
+    flat = tensor.detach().cpu().resolve_conj().resolve_neg().contiguous().as_strided((tensor.numel(),), (1,))
+    # After `numpy()` the tensor could never be resized again, as the observers of quantization are.
+    return np.from_dlpack(flat.view(torch.uint8)).view(np.uint8)
 
 
-class _Encoder:
-    """Collects the arrays. A recursive closure would be a cycle, which holds them until the garbage collector runs."""
+def _place_of(tensor: Tensor) -> object:
+    """Return what two living tensors have in common only if they are the same view of the same memory."""
+    form = tensor.shape, tensor.stride(), tensor.dtype, tensor.is_conj(), tensor.is_neg()
+    return tensor.device, tensor.data_ptr(), form
 
-    def __init__(self) -> None:
-        self.arrays: Arrays = {}
 
-    def add(self, array: NDArray[Any]) -> str:
-        name = str(len(self.arrays))
-        self.arrays[name] = array
+class Encoder:
+    """Turns values into arrays. As a recursive closure it would be a cycle, which holds the tensors' memory."""
+
+    def __init__(self, tables: Mapping[str, Tensor]) -> None:
+        """Begin with the matrices that `load_tables` is to find, by name."""
+        self._arrays: Arrays = {}
+        self._names: dict[object, str] = {}
+        for name, rows in tables.items():
+            self._names[_place_of(rows)] = checkpoint.TABLE_PREFIX + name
+            self._arrays[checkpoint.TABLE_PREFIX + name] = np.from_dlpack(rows.detach().cpu())
+
+    def to_arrays(self, values: Mapping[str, object]) -> Arrays:
+        """Return the tensors among some values, on their own memory, and under ``tree`` all else as JSON.
+
+        Raises:
+            InvalidArgumentError: a value is of another kind. The message gives its path.
+        """
+        tree = {name: self._encode(name, value) for name, value in values.items()}
+        return self._arrays | {"tree": np.frombuffer(msgspec.json.encode(tree), np.uint8)}
+
+    def _add(self, array: NDArray[Any]) -> str:
+        name = str(len(self._arrays))
+        self._arrays[name] = array
         return name
 
-    def encode(self, path: str, value: object) -> object:
+    def _add_tensor(self, tensor: Tensor) -> str:
+        """Add a tensor. A large one that occurs twice, as a tied weight does, is stored once."""
+        place = _place_of(tensor)
+        if tensor.nbytes < checkpoint.SPLIT_BYTES or place not in self._names:
+            self._names[place] = self._add(bytes_of(tensor))
+        return self._names[place]
+
+    def _encode(self, path: str, value: object) -> object:
         if isinstance(value, np.generic):
             value = value.item()
         for kind, plain in _SCALARS.items():
             if isinstance(value, kind) and not isinstance(value, (bool, Enum)):
                 value = plain(value)
-        if isinstance(value, float) and not math.isfinite(value):
-            return ["float", str(value)]
-        if value is None or type(value) in (bool, int, float, str):
+        if value is None or type(value) in (bool, int, str) or (type(value) is float and math.isfinite(value)):
             return value
-        if isinstance(value, np.ndarray) and value.dtype.kind in "biuf":
-            return ["array", self.add(value)]
-        if isinstance(value, Tensor) and value.is_sparse:
-            return [
-                "sparse",
-                self.encode(path, value._indices()),
-                self.encode(path, value._values()),
-                list(value.shape),
-            ]
-        if isinstance(value, Tensor) and value.layout is torch.strided and not (value.is_quantized or value.is_meta):
-            # As bytes, because NumPy lacks some of PyTorch's dtypes.
-            flat = value.detach().cpu().resolve_conj().resolve_neg().contiguous().as_strided((value.numel(),), (1,))
-            return [
-                "tensor",
-                self.add(flat.view(torch.uint8).numpy()),
-                str(value.dtype).removeprefix("torch."),
-                list(value.shape),
-            ]
+        if type(value) in _TEXTS.values():
+            return [type(value).__name__, str(value)]
+        match value:
+            case bytes():
+                return ["bytes", value.hex()]
+            case torch.dtype():
+                return ["dtype", str(value).removeprefix("torch.")]
+            case np.ndarray() if value.dtype.kind in "biuf":
+                return ["array", self._add(value)]
+            case Tensor() if value.is_sparse:
+                parts = value._indices(), value._values()
+                return ["sparse", *(self._encode(path, part) for part in parts), list(value.shape)]
+            case Tensor() if has_plain_values(value):
+                return ["tensor", self._add_tensor(value), str(value.dtype).removeprefix("torch."), list(value.shape)]
+            case deque():
+                return ["deque", self._encode(path, list(value)), value.maxlen]
+            case defaultdict(default_factory=type() as factory) if factory in _FACTORIES.values():
+                return ["defaultdict", factory.__name__, self._encode(path, dict(value))]
         for tag, sequence in _SEQUENCES.items():
             if isinstance(value, sequence):
-                return [tag, *(self.encode(f"{path}[{at}]", item) for at, item in enumerate(value))]
+                return [tag, *(self._encode(f"{path}[{at}]", item) for at, item in enumerate(value))]
         for tag, mapping in _MAPPINGS.items():
             if isinstance(value, mapping):
-                return [
-                    tag,
-                    *([self.encode(path, key), self.encode(f"{path}[{key!r}]", item)] for key, item in value.items()),
-                ]
+                pairs = ([self._encode(path, key), self._encode(f"{path}[{key!r}]", value[key])] for key in value)
+                return [tag, *pairs]
         raise InvalidArgumentError(
             f"{path}: expected a plain tensor, an array, a number, a string, None, or a list, tuple, set or dict of "
             f"those, got a {type(value).__name__}; convert it, as with its state_dict(). Nothing was saved"
         )
 
 
-class _Decoder:
-    """Undoes `_Encoder`."""
+class Decoder:
+    """Reads what an `Encoder` was given. Large tensors get their values last, in the memory of those they replace."""
 
-    def __init__(self, arrays: Arrays) -> None:
-        self.arrays = arrays
+    def __init__(self, folder: str, manifest: checkpoint.Manifest) -> None:
+        self._folder = folder
+        self._split = manifest.split
+        self._arrays = checkpoint.read_rest(folder, manifest)
+        self._tree = msgspec.json.decode(self._array("tree").tobytes())
+        self._unfilled: list[tuple[checkpoint.SplitArray, Tensor]] = []
+        self._shared: dict[str, Tensor] = {}
+        self._taken: set[int] = set()
 
-    def decode(self, node: Any) -> Any:
+    def read(self, **current: object) -> dict[str, Any]:
+        """Return values by name, with their tensors on the CPU; None for a name that was not saved.
+
+        Args:
+            current: for each name None, or a value of the same structure, whose large tensors `fill` may overwrite.
+        """
+        self._shared.clear()  # A weight that is also in `extra` must not come back on the model's memory.
+        try:
+            return {name: self._decode(self._tree.get(name), value) for name, value in current.items()}
+        except InvalidArgumentError:
+            raise
+        except (KeyError, TypeError, ValueError) as error:
+            raise InvalidArgumentError(
+                f"{self._folder}: expected values of known kinds, got {error!r}; upgrade gradquorum and PyTorch"
+            ) from error
+
+    def verify(self) -> None:
+        """Check the files that `fill` will read."""
+        for saved, _ in self._unfilled:
+            deque(checkpoint.read_split(self._folder, saved), maxlen=0)
+
+    def fill(self) -> None:
+        """Give the large tensors that `read` has returned their values."""
+        for saved, tensor in self._unfilled:
+            whole = tensor.view(-1).view(vars(torch)[saved.dtype]).view(saved.shape)
+            for at, rows in checkpoint.read_split(self._folder, saved):
+                whole[at] = torch.from_numpy(rows)
+                del rows  # Otherwise two files would be in memory while the next one is read.
+
+    def _array(self, name: str) -> NDArray[Any]:
+        if name in self._split:
+            return np.concatenate([rows for _, rows in checkpoint.read_split(self._folder, self._split[name])])
+        return self._arrays.pop(name)
+
+    def _memory_for(self, dtype: torch.dtype, shape: list[int], current: object) -> Tensor:
+        if type(current) is Tensor and has_plain_values(current) and current.is_cpu and not current.is_inference():
+            fits = current.is_contiguous() and (current.dtype, list(current.shape)) == (dtype, shape)
+            if fits and current.data_ptr() not in self._taken:
+                self._taken.add(current.data_ptr())
+                return current.detach()
+        tensor = torch.empty(shape, dtype=dtype, device="cpu")
+        pages.prefer_huge(tensor.data_ptr(), tensor.nbytes)
+        return tensor
+
+    def _decode(self, node: Any, current: object = None) -> Any:
         match node:
-            case ["float", text]:
-                return float(text)
+            case [tag, text] if tag in _TEXTS:
+                return _TEXTS[tag](text)
+            case ["bytes", text]:
+                return bytes.fromhex(text)
+            case ["dtype", name]:
+                return vars(torch)[name]
             case ["array", name]:
-                return self.arrays[name]
+                return self._array(name)
             case ["sparse", indices, values, shape]:
-                return torch.sparse_coo_tensor(self.decode(indices), self.decode(values), shape, check_invariants=True)
-            case ["tensor", name, dtype, shape]:
-                tensor = torch.empty(shape, dtype=vars(torch)[dtype], device="cpu")
-                tensor.view(-1).view(torch.uint8).numpy()[:] = self.arrays.pop(name)
-                return tensor
+                return torch.sparse_coo_tensor(self._now(indices), self._now(values), shape, check_invariants=True)
+            case ["tensor", name, dtype, shape] if name in self._split:
+                if name not in self._shared:
+                    self._shared[name] = self._memory_for(vars(torch)[dtype], shape, current)
+                    self._unfilled.append((self._split[name], self._shared[name]))
+                return self._shared[name]
+            case ["tensor", *_]:
+                return self._now(node)
+            case ["deque", items, maxlen]:
+                return deque(self._decode(items), maxlen)
+            case ["defaultdict", factory, items]:
+                return defaultdict(_FACTORIES[factory], self._decode(items, current))
             case [tag, *items] if tag in _SEQUENCES:
-                return _SEQUENCES[tag](map(self.decode, items))
+                return _SEQUENCES[tag]([self._decode(item, _child(current, at)) for at, item in enumerate(items)])
             case [tag, *pairs]:
-                return _MAPPINGS[tag]({self.decode(key): self.decode(item) for key, item in pairs})
+                nodes = {self._decode(key): item for key, item in pairs}
+                return _MAPPINGS[tag]({key: self._decode(item, _child(current, key)) for key, item in nodes.items()})
         return node
+
+    def _now(self, node: list[Any]) -> Tensor:
+        """Return a tensor that has its values already, whatever its size."""
+        _, name, dtype, shape = node
+        tensor = torch.empty(shape, dtype=vars(torch)[dtype], device="cpu")
+        tensor.view(-1).view(torch.uint8).copy_(torch.from_numpy(self._array(name)))
+        return tensor
+
+
+def _child(value: object, key: object) -> object:
+    if isinstance(value, dict):
+        return value.get(key)
+    if isinstance(value, (list, tuple)) and isinstance(key, int) and 0 <= key < len(value):
+        return value[key]
+    return None

@@ -1,0 +1,164 @@
+"""Undoes a load in which the user's code raises. The old numbers wait on disk, because memory has no room for them."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import logging
+import tempfile
+from collections.abc import Iterator, Sequence
+from typing import IO, Any, cast
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from gradquorum.api.parameters import store_of
+from gradquorum.tables.keyed import KeyedTable
+from gradquorum.tables.share import slices
+from gradquorum.targets.ray.client.store import ShardStore
+from gradquorum.torch.checkpoints import custom
+from gradquorum.torch.checkpoints.trees import bytes_of, has_plain_values
+from gradquorum.torch.weights.base import MemberWeight
+from gradquorum.torch.weights.keyed import KeyedWeight
+from gradquorum.torch.weights.sharded import ShardedWeight
+
+_PIECE = 1 << 20
+"""So many numbers are in memory at a time."""
+
+_logger = logging.getLogger("gradquorum")
+
+
+@contextlib.contextmanager
+def backed_up(folder: str, model: nn.Module, optimizers: Sequence[Optimizer], states: object) -> Iterator[None]:
+    """Put a model, its optimizers and the tensors in their `states` back if the block raises.
+
+    Shards keep their tables below `folder` meanwhile, which is the only one that they are known to reach.
+    """
+    with contextlib.ExitStack() as files, contextlib.ExitStack() as undo:
+        try:
+            backup = _Backup(files.enter_context(tempfile.TemporaryFile(buffering=0)), undo)
+            backup.keep([*model.parameters(), *model.buffers(), *optimizers, states], with_numbers=True)
+            backup.keep(model, with_numbers=False)  # Its other tensors, such as a data set, are not loaded.
+            for module in filter(custom.has_extra_state, model.modules()):
+                backup.keep_extra_state(module)
+            if sharded := [one for one in model.parameters() if isinstance(one, ShardedWeight)]:
+                backup.keep_shards(sharded[0], files.enter_context(tempfile.TemporaryDirectory(".backup", dir=folder)))
+        except OSError as error:
+            _logger.warning(
+                "load_checkpoint: the old values could not be kept on disk (%s), so a hook that raises would leave "
+                "the model half loaded",
+                error,
+            )
+        yield
+        undo.pop_all()
+
+
+class _Backup:
+    """Notes on a stack how to put things back."""
+
+    def __init__(self, file: IO[bytes], undo: contextlib.ExitStack) -> None:
+        self._file = file
+        self._undo = undo
+        self._seen: dict[int, object] = {}
+        self._places: set[object] = set()
+
+    def keep(self, thing: object, *, with_numbers: bool) -> None:
+        """Keep the attributes of modules and optimizers, and the content of the dicts and lists among them."""
+        if not isinstance(thing, (Tensor, nn.Module, Optimizer, dict, list, tuple)) or id(thing) in self._seen:
+            return
+        self._seen[id(thing)] = thing
+        children: Sequence[object] = ()
+        if isinstance(thing, KeyedWeight):
+            self._keep_keyed(thing.own.table)
+        elif isinstance(thing, Tensor):
+            if with_numbers and not isinstance(thing, MemberWeight) and not nn.parameter.is_lazy(thing):
+                self._keep_tensor(thing)
+        elif isinstance(thing, dict):
+            self._undo.callback(_refill, thing, dict(thing))
+            children = list(thing.values())
+        elif isinstance(thing, list):
+            children = list(thing)
+            self._undo.callback(list.__init__, thing, children)
+        elif isinstance(thing, tuple):
+            children = thing
+        else:
+            children = [vars(thing)]
+        for child in children:
+            self.keep(child, with_numbers=with_numbers)
+
+    def keep_extra_state(self, module: nn.Module) -> None:
+        """Keep a module's extra state, which may lie in objects that `keep` does not enter."""
+
+        def restore(state: object) -> None:
+            with contextlib.suppress(Exception):  # This may be the very method that has raised.
+                module.set_extra_state(state)
+
+        with contextlib.suppress(RuntimeError):  # It has no `get_extra_state`, or tensors with a graph.
+            self._undo.callback(restore, copy.deepcopy(module.get_extra_state()))
+
+    def keep_shards(self, weight: ShardedWeight, folder: str) -> None:
+        """Keep all tables of a weight's pool."""
+
+        def restore() -> None:
+            with weight.current() as params:
+                store_of(params).restore(folder)
+
+        with weight.current() as params:
+            cast(ShardStore, store_of(params)).save(folder, is_automatic=False)
+        self._undo.callback(restore)
+
+    def _keep_keyed(self, table: KeyedTable) -> None:
+        keying, clock, num_updates = table.keying, table.clock, table.num_updates
+        num_rows = _PIECE // sum(table.layout.widths.values()) + 1
+        parts = [{name: self._write(array) for name, array in part.items()} for part in table.parts(num_rows)]
+
+        def restore() -> None:
+            table.clear(keying, clock)
+            for part in parts:
+                table.restore({name: self._read(position) for name, position in part.items()})
+            table.num_updates = num_updates
+
+        self._undo.callback(restore)
+
+    def _keep_tensor(self, tensor: Tensor) -> None:
+        if not has_plain_values(tensor):
+            return
+        memory = tensor.data
+        place = memory.data_ptr(), memory.shape, memory.stride()
+        pieces = []
+        if memory.numel() and place not in self._places:
+            self._places.add(place)
+            rows = torch.atleast_1d(memory)
+            for at in slices(len(rows), _PIECE // rows[0].numel()):
+                pieces.append((rows[at], self._write(bytes_of(rows[at]))))
+
+        def restore() -> None:
+            if (tensor.data_ptr(), tensor.shape) != (memory.data_ptr(), memory.shape):
+                tensor.data = memory
+            for piece, position in pieces:
+                old = self._read(position)
+                if not np.array_equal(old, bytes_of(piece)):  # What has not changed may be read-only.
+                    piece.copy_(torch.from_numpy(old).view(piece.dtype).view(piece.shape))
+
+        self._undo.callback(restore)
+
+    def _write(self, array: NDArray[Any]) -> int:
+        position = self._file.tell()
+        np.save(self._file, array)
+        return position
+
+    def _read(self, position: int) -> NDArray[Any]:
+        self._file.seek(position)
+        return np.asarray(np.load(self._file))
+
+
+def _refill(mapping: dict[object, object], old: dict[object, object]) -> None:
+    """Put back only what has changed, because some subclasses of dict refuse all writes."""
+    for key in mapping.keys() - old.keys():
+        del mapping[key]
+    for key, value in old.items():
+        if key not in mapping or mapping[key] is not value:
+            mapping[key] = value

@@ -1,0 +1,107 @@
+"""A model's `state_dict` in a checkpoint, without the tables that are members of the folder."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from torch import Tensor, nn
+
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.torch.checkpoints import custom
+from gradquorum.torch.checkpoints.trees import Decoder
+from gradquorum.torch.modules import Usage
+from gradquorum.torch.tensors import COVERED_DTYPES
+from gradquorum.torch.weights.sparsified import SparsifiedWeight
+
+StateDict = dict[str, Any]
+
+_METADATA = "_metadata"
+"""The attribute of a `state_dict` with the versions of its modules, by which they convert old entries."""
+_ANOTHER = "it is the checkpoint of another model"
+
+
+class ModelState:
+    """Saves a model, or loads it with one call of its `load_state_dict`.
+
+    Attributes:
+        current: the model's `state_dict` before the load.
+    """
+
+    def __init__(self, model: nn.Module, members: Iterable[Tensor]) -> None:
+        self._model = model
+        self.current: StateDict = model.state_dict()
+        member_ids = set(map(id, members))
+        tensor_ids = set(map(id, (*model.parameters(), *model.buffers())))
+        ids = {key: id(value) for key, value in model.state_dict(keep_vars=True).items()}
+        self._members = {key: self.current[key] for key in ids if ids[key] in member_ids}
+        self._rest = {key: value for key, value in self.current.items() if key not in self._members}
+        self._tensors = {key: value for key, value in self._rest.items() if ids.get(key) in tensor_ids}
+        self._saved: StateDict = {}
+
+    def to_save(self) -> dict[str, object]:
+        """Return the model's values of a checkpoint. Their names are file format."""
+        versions = {name: entry.get("version") for name, entry in getattr(self.current, _METADATA, {}).items()}
+        return {"model": self._rest, "versions": versions}
+
+    def tables(self, usages: Iterable[Usage]) -> dict[str, Tensor]:
+        """Return the tables that are no members, but that `load_tables` can serve."""
+        tables = {}
+        for usage in usages:
+            is_table = usage.embeddings or isinstance(usage.weight, SparsifiedWeight)
+            rows = self._rest.get(usage.name)
+            if is_table and type(rows) is Tensor and rows.ndim == 2 and rows.numel() and rows.dtype in COVERED_DTYPES:
+                tables[usage.name] = rows
+        return tables
+
+    def read(self, folder: str, decoder: Decoder) -> None:
+        """Get the saved state, and refuse what the model would certainly refuse. Nothing changes."""
+        # A module that converts its entries must find its old values beside the saved ones.
+        converted = self._prefixes(custom.converts_state)
+        in_place = {key: one for key, one in self._tensors.items() if not key.startswith(converted)}
+        saved, versions = decoder.read(model=in_place, versions=None).values()
+        judged = self._prefixes(custom.judges_keys)
+        for key in (*self._rest, *saved):
+            expected = _describe(self._rest, key)
+            got = _describe(saved, key)
+            is_extra_state = key in saved and key in self._rest and key.endswith("_extra_state")
+            if expected != got and not key.startswith(judged) and not is_extra_state:
+                raise InvalidArgumentError(f"{folder}: {key}: expected {expected}, got {got}; {_ANOTHER}")
+        self._saved = copy.copy(self.current)  # The copy has the metadata, too.
+        self._saved.clear()
+        self._saved.update(self._members | saved)
+        for name, version in (versions or {}).items():
+            getattr(self._saved, _METADATA, {}).setdefault(name, {})["version"] = version
+
+    def may_refuse(self) -> bool:
+        """Tell whether `load` may raise although `read` has not."""
+        return any(custom.judges_keys(one) or custom.has_extra_state(one) for one in self._model.modules())
+
+    def load(self, folder: str) -> None:
+        """Load what `read` has got. The members and the large tensors must have their new values."""
+        try:
+            # This is not strict, because a model may leave parameters out of its own `state_dict`.
+            result = self._model.load_state_dict(self._saved, strict=False)
+        except RuntimeError as error:
+            if str(error).startswith("Error(s) in loading state_dict"):
+                raise InvalidArgumentError(f"{folder}: {_ANOTHER}: {error}") from error
+            raise
+        for key in getattr(result, "missing_keys", ()):
+            if key in self.current and key not in self._saved:
+                raise InvalidArgumentError(f"{folder}: {key}: expected an entry, got no such entry; {_ANOTHER}")
+        for key in getattr(result, "unexpected_keys", ()):
+            if key not in self.current:
+                raise InvalidArgumentError(f"{folder}: {key}: expected no such entry, got one; {_ANOTHER}")
+
+    def _prefixes(self, is_wanted: Callable[[nn.Module], bool]) -> tuple[str, ...]:
+        modules = self._model.named_modules(remove_duplicate=False)
+        return tuple(f"{name}.".removeprefix(".") for name, module in modules if is_wanted(module))
+
+
+def _describe(state: StateDict, key: str) -> str:
+    if key not in state:
+        return "no such entry"
+    if isinstance(state[key], Tensor) and not nn.parameter.is_lazy(state[key]):
+        return f"a tensor {list(state[key].shape)}"
+    return "an entry"

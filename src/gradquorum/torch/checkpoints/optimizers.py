@@ -1,0 +1,183 @@
+"""The `state_dict`s of optimizers and their wrappers in a checkpoint, without the columns of the folder's members."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.tables.optimizers import Adagrad, SparseAdam
+from gradquorum.torch.checkpoints import custom
+from gradquorum.torch.checkpoints.trees import Decoder
+from gradquorum.torch.pool.ray.optimizers import state_rule
+from gradquorum.torch.weights.sparsified import MOMENTS, SparsifiedWeight
+
+StateDict = dict[str, Any]
+
+_PASSING_ON = "AcceleratedOptimizer", "LightningOptimizer", "_FabricOptimizer"
+"""The wrappers of accelerate and Lightning, which have no state of their own."""
+
+
+def innermost_of(optimizer: Optimizer) -> Optimizer:
+    """Return the optimizer below all wrappers."""
+    while (inner := _inner_of(optimizer)) is not optimizer:
+        optimizer = inner
+    return optimizer
+
+
+def _inner_of(optimizer: Optimizer) -> Optimizer:
+    """Return the optimizer that a wrapper steps, or else the optimizer itself."""
+    return getattr(optimizer, "optimizer", optimizer)
+
+
+class OptimizerStates:
+    """Saves or loads optimizers. A wrapper's state is beside that of its inner optimizer, which also loads alone.
+
+    Attributes:
+        current: the `state_dict`s before the load, under their names in the file.
+    """
+
+    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], members: Iterable[Tensor]) -> None:
+        self._model = model
+        self._inner = [_inner_of(one) for one in optimizers]
+        self._wrappers = {at: one for at, one in enumerate(optimizers) if _has_own_state(one)}
+        self._members = {id(weight): weight for weight in members}
+        self._saved: StateDict = {}
+        with self._without_columns():
+            self.current = {
+                "optimizers": [one.state_dict() for one in self._inner],
+                "wrappers": {at: one.state_dict() for at, one in self._wrappers.items()},
+            }
+
+    def to_save(self) -> dict[str, object]:
+        """Return the optimizers' values of a checkpoint. Their names are file format."""
+        return {**self.current, "owners": self._owners()}
+
+    def read(self, folder: str, decoder: Decoder) -> None:
+        """Get the saved states, and refuse those of other optimizers. Nothing changes."""
+        if not self._inner:
+            return
+        if (owners := decoder.read(owners=None)["owners"]) != self._owners():
+            raise InvalidArgumentError(
+                f"{folder}: expected the state of the optimizers {self._owners()}, got that of {owners}; to load only "
+                "the model, give no optimizer"
+            )
+        self._saved = decoder.read(**{name: states for name, states in self.current.items() if states})
+
+    def may_refuse(self) -> bool:
+        """Tell whether `load` may raise although `read` has not."""
+        return bool(self._wrappers) or any(map(custom.has_own_loading, self._inner))
+
+    def load(self, columns: Mapping[int, StateDict]) -> None:
+        """Load what `read` has got, and the members' states, which are given by the `id` of their weights."""
+        wrappers = self._saved.get("wrappers") or {}
+        with contextlib.ExitStack() as stack:
+            for optimizer in _with_hooks(self._inner):
+                stack.enter_context(_adding_columns(optimizer, columns))
+                stack.enter_context(_not_copying_moments(optimizer))
+            for at, inner in enumerate(self._inner):
+                before = getattr(innermost_of(inner), "state", None)
+                if at in wrappers and at in self._wrappers:
+                    self._wrappers[at].load_state_dict(wrappers[at])
+                if getattr(innermost_of(inner), "state", None) is before:  # No wrapper has loaded it.
+                    inner.load_state_dict(self._saved["optimizers"][at])
+
+    @contextlib.contextmanager
+    def _without_columns(self) -> Iterator[None]:
+        with contextlib.ExitStack() as undo:
+            for optimizer in _with_hooks(self._inner):
+                undo.enter_context(optimizer.register_state_dict_post_hook(self._drop_columns))
+                for weight in self._members.values():
+                    if state := optimizer.state.get(weight):
+                        # A keyed table copies its columns only for the very dict from which it has them.
+                        undo.callback(optimizer.state.update, {weight: state})
+                        optimizer.state[weight] = dict(state)
+            yield
+
+    def _drop_columns(self, optimizer: Optimizer, saved: StateDict) -> None:
+        """Leave only those entries of a member's state that its files lack, such as a subclass's."""
+        for group, parameter, key in _keys_in(optimizer, saved):
+            if id(parameter) in self._members and (rule := state_rule(optimizer, group)):
+                stored = {"ids", *rule.state_names}
+                if isinstance(rule, (Adagrad, SparseAdam)):
+                    stored.add("step")
+                state = saved["state"].pop(key, {})
+                if others := {name: value for name, value in state.items() if name not in stored}:
+                    saved["state"][key] = others
+
+    def _owners(self) -> list[tuple[str, list[list[str]]]]:
+        """Return for each optimizer its class, and the names of the parameters in each of its groups."""
+        names = {id(parameter): name for name, parameter in self._model.named_parameters()}
+        owners = []
+        for optimizer in self._inner:
+            groups = [[names.get(id(one), "") for one in group["params"]] for group in optimizer.param_groups]
+            owners.append((type(optimizer).__name__, groups))
+        return owners
+
+
+def _has_own_state(optimizer: Optimizer) -> bool:
+    """Tell whether it is a wrapper that does more than pass calls on."""
+    inner = _inner_of(optimizer)
+    if inner is optimizer or any(kind.__name__ in _PASSING_ON for kind in type(optimizer).__mro__):
+        return False
+    if type(optimizer).state_dict is not Optimizer.state_dict:
+        return True
+    return custom.takes_hooks(optimizer) and optimizer.state is not inner.state
+
+
+def _with_hooks(optimizers: Iterable[Optimizer]) -> list[Optimizer]:
+    """Return those that take hooks among some optimizers and all that they wrap."""
+    found = list(optimizers)
+    for optimizer in found:
+        found.extend(one for one in vars(optimizer).values() if isinstance(one, Optimizer) and one not in found)
+    return [one for one in found if custom.takes_hooks(one)]
+
+
+def _keys_in(optimizer: Optimizer, saved: StateDict) -> Iterator[tuple[dict[str, Any], Tensor, object]]:
+    """Yield each parameter with its group, and its key in a `state_dict`."""
+    for group, saved_group in zip(optimizer.param_groups, saved.get("param_groups", ()), strict=False):
+        for parameter, key in zip(group["params"], saved_group["params"], strict=False):
+            yield group, parameter, key
+
+
+@contextlib.contextmanager
+def _adding_columns(optimizer: Optimizer, columns: Mapping[int, StateDict]) -> Iterator[None]:
+    """Complete the members' states in what an optimizer loads, wherever a wrapper has kept that."""
+
+    def add(_: Optimizer, saved: StateDict) -> None:
+        for _group, parameter, key in _keys_in(optimizer, saved):
+            if state := columns.get(id(parameter)):
+                saved["state"][key] = saved["state"].get(key, {}) | state
+
+    with optimizer.register_load_state_dict_pre_hook(add, prepend=True):
+        yield
+
+
+@contextlib.contextmanager
+def _not_copying_moments(optimizer: Optimizer) -> Iterator[None]:
+    """Carry a sparsified table's moments past Adam, which copies them in case the caller keeps them. We do not."""
+    carried: list[tuple[Tensor, str, Tensor]] = []
+
+    def take_out(_: Optimizer, saved: StateDict) -> None:
+        for _group, parameter, key in _keys_in(optimizer, saved):
+            if not isinstance(parameter, SparsifiedWeight) or not parameter.is_cpu:
+                continue
+            state = saved["state"].get(key, {})
+            for name in MOMENTS:
+                if isinstance(moment := state.get(name), Tensor) and moment.dtype == parameter.dtype:
+                    carried.append((parameter, name, moment))
+                    state[name] = moment.new_empty(0)
+
+    def put_back(_: Optimizer) -> None:
+        for parameter, name, moment in carried:
+            optimizer.state[parameter][name] = moment
+
+    with (
+        optimizer.register_load_state_dict_pre_hook(take_out),
+        optimizer.register_load_state_dict_post_hook(put_back, prepend=True),
+    ):
+        yield
