@@ -1,0 +1,62 @@
+"""Savers, loaders, copies, `freeze` and pools leave a training as it is in plain PyTorch, in any order."""
+
+import gc
+import itertools
+import random
+
+import pytest
+
+pairs = pytest.importorskip("tests.torch.weights.pairs")
+exporting = pytest.importorskip("tests.torch.exporting")
+
+pytestmark = [
+    exporting.QUIET,
+    pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),
+    pytest.mark.usefixtures("no_table_is_small"),
+    pytest.mark.slow,
+]
+
+WITH_MOST_STATE = [pairs.Setup("sparsified", "Adam", "float32"), pairs.Setup("keyed", "SparseAdam", "float64")]
+
+
+@pytest.fixture(autouse=True)
+def no_garbage_collector():
+    """A collection would hide that a cycle holds a table's memory, which keeps its rows from waiting."""
+    gc.disable()
+    yield
+    gc.enable()
+
+
+def use_at_random(program, num_features):
+    for feature in program.random.sample([*pairs.FEATURES], num_features):
+        program.use(feature)
+        if program.random.random() < 0.6:
+            program.check_rows_wait()
+
+
+@pytest.mark.parametrize("setup", pairs.SETUPS, ids="-".join)
+def test_random_features_change_nothing_and_rows_wait_again(setup, repeats, tmp_path):
+    for number in range(repeats(10)):
+        seed = 100 * number + pairs.SETUPS.index(setup)
+        with pairs.running(setup, seed, tmp_path) as program:
+            use_at_random(program, 10)
+
+
+@pytest.mark.parametrize("setup", WITH_MOST_STATE, ids="-".join)
+def test_each_feature_may_follow_each_other_at_once(setup, repeats, tmp_path):
+    every_pair = list(itertools.product(pairs.FEATURES, repeat=2))
+    for seed, (first, second) in enumerate(random.Random(0).sample(every_pair, repeats(len(every_pair)))):
+        with pairs.running(setup, seed, tmp_path) as program:
+            program.use(first)
+            program.use(second)
+
+
+@pytest.mark.soak_only
+@pytest.mark.parametrize("setup", WITH_MOST_STATE, ids="-".join)
+@pytest.mark.parametrize("feature", pairs.FEATURES)
+def test_worker_process_trains_on_after_a_feature(setup, feature, tmp_path):
+    with pairs.running(setup, 0, tmp_path, num_workers=1) as program:
+        program.use("open_pool")
+        program.train()
+        program.use(feature)
+        program.train()
