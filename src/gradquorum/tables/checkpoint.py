@@ -39,7 +39,7 @@ _PART_ROWS = 1 << 20
 """Bounds the temporaries for the ids of narrow rows."""
 _PIECE_BYTES = 1 << 19
 SPLIT_BYTES = 1 << 20
-"""An array of the rest has files of its own from this size on."""
+"""A numbered array of bytes in the rest has files of its own from this size on."""
 _SPLIT_PART_BYTES = 16_000_000
 TABLE_PREFIX = "table:"
 """Begins the name of an array of the rest that `load_tables` opens. Such an array is split whatever its size."""
@@ -193,7 +193,8 @@ def write_rest(folder: str, arrays: Mapping[str, NDArray[Any]], manifest: Manife
         return Part(file, _write(folder, file, content, format=f"{_FORMAT}.rest"))
 
     for name, array in arrays.items():
-        if name.startswith(TABLE_PREFIX) or (array.dtype == np.uint8 and array.nbytes >= SPLIT_BYTES):
+        is_large = name.isdigit() and array.dtype == np.uint8 and array.nbytes >= SPLIT_BYTES
+        if is_large or name.startswith(TABLE_PREFIX):
             parts = [write({"rows": array[at]}) for at in slices(len(array), _SPLIT_PART_BYTES // array[0].nbytes)]
             manifest.split[name] = SplitArray(array.shape, cast(Any, array.dtype.name), parts)
     manifest.rest = write({name: array for name, array in arrays.items() if name not in manifest.split})
