@@ -57,8 +57,8 @@ def freeze(model: nn.Module) -> nn.Module:
             memo[id(weight)] = nn.Parameter(_copy_of_values(weight))
     with copying(model, memo, {}):
         frozen = copy.deepcopy(model, memo)
-        for module, table in keyed:
-            copy.deepcopy(module, memo)._use_frozen_table(table)  # noqa: SLF001
+        for owner, table in keyed:
+            copy.deepcopy(owner, memo)._use_frozen_table(table)  # noqa: SLF001
     for module in frozen.modules():
         for hooks in _compat.call_hooks(module):
             if HOOK_KEY in hooks:

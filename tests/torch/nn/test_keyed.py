@@ -364,3 +364,34 @@ def test_k6_remove_takes_ids_without_an_order(collect):
         with pytest.raises(gq.InvalidDTypeError, match="expected integers"):
             table.remove(collect([2, 0.5]))
         assert table.export_rows().ids.tolist() == params.export_rows("weight").ids.tolist() == [2]
+
+
+class Extended(gqt.KeyedEmbedding):
+    def __init__(self):
+        super().__init__(1)
+        self.assign([7], torch.randn(1, 1))
+        self.scale = nn.Parameter(torch.randn(1))
+        self.register_buffer("shift", torch.randn(1))
+        self.head = nn.Linear(1, 1)
+
+    def forward(self, ids):
+        return self.head(super().forward(ids) * self.scale + self.shift)
+
+
+def test_own_tensors_and_layers_of_a_subclass_are_saved_and_loaded(tmp_path):
+    model, from_state, from_folder = (nn.Sequential(Extended()) for _ in range(3))
+    gqt.save_checkpoint(tmp_path, model)
+    gqt.load_checkpoint(tmp_path, from_folder)
+    assert_same(from_folder([7]), model([7]))
+    from_state.load_state_dict(model.state_dict())
+    assert_same(from_state([7]), model([7]))
+
+
+def test_state_from_0_4_0_without_the_tensors_of_a_subclass_loads_with_a_warning(caplog):
+    state = Extended().state_dict()
+    del state["scale"], state["shift"]
+    loaded = Extended()
+    assert "scale" in loaded.load_state_dict({}, strict=False).missing_keys
+    loaded.load_state_dict(state)
+    assert_same(loaded.state_dict()["weight"], state["weight"])
+    assert "lacks scale, shift" in caplog.text

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import logging
 from collections.abc import Callable
 from typing import Any, ParamSpec, Self
 
@@ -15,7 +16,6 @@ from gradquorum.core.inputs.arrays import as_integer, as_values
 from gradquorum.tables.initializers import Initializer, Uniform
 from gradquorum.tables.keyed import KeyedRows
 from gradquorum.tables.settings import Keying, TableSpec, listed
-from gradquorum.torch import _compat
 from gradquorum.torch.nn.embeddings import AbstractEmbedding, check_mode
 from gradquorum.torch.nn.frozen_table import FrozenTable
 from gradquorum.torch.tensors import DTYPES, not_compiled
@@ -26,6 +26,8 @@ from gradquorum.torch.weights.module_table import STATE_KEYS, ModuleTable
 P = ParamSpec("P")
 
 _DEFAULT_INIT = Uniform(-0.05, 0.05)
+
+_logger = logging.getLogger("gradquorum")
 
 
 def _refusing_size(constructor: Callable[P, None]) -> Callable[P, None]:
@@ -183,49 +185,54 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
         return self.weight.is_meta or getattr(self.weight, "passes_for_meta", False)
 
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
+        if not self._frozen_table() and not self._is_left_out():
+            self.weight.check_may_be_left_out("state_dict")
+        # PyTorch saves what a subclass has added.
+        super(AbstractEmbedding, self)._save_to_state_dict(destination, prefix, keep_vars)
         if self._frozen_table():
-            super(AbstractEmbedding, self)._save_to_state_dict(destination, prefix, keep_vars)
             return
+        del destination[prefix + "weight"]
         if self._is_left_out():
             destination[prefix + "weight"] = self.weight
             if not keep_vars:
                 destination[prefix + "weight"] = torch.empty_like(self.weight, device="meta")
-            return
-        if not isinstance(self.weight, KeyedWeight):
-            super()._save_to_state_dict(destination, prefix, keep_vars)
-            return
-        destination.update({prefix + key: tensor for key, tensor in self.weight.own.state_dict().items()})
+        elif isinstance(self.weight, KeyedWeight):
+            destination.update({prefix + key: tensor for key, tensor in self.weight.own.state_dict().items()})
 
     def _load_from_state_dict(
         self, state: Any, prefix: str, metadata: Any, strict: bool, missing: Any, unexpected: list[str], errors: Any
     ) -> None:
+        load_the_rest = super(AbstractEmbedding, self)._load_from_state_dict
         if self._frozen_table():
-            super(AbstractEmbedding, self)._load_from_state_dict(
-                state, prefix, metadata, strict, missing, unexpected, errors
-            )
+            load_the_rest(state, prefix, metadata, strict, missing, unexpected, errors)
             return
-        rows = state.get(prefix + "weight")
+        table: dict[str, torch.Tensor] = {}
+        lacking: list[str] = []
+
+        def take_table(*_: object) -> None:
+            table.update({prefix + key: state.pop(prefix + key) for key in STATE_KEYS if prefix + key in state})
+
+        # As the last hook, it runs after the user's hooks and before PyTorch loads what a subclass has added.
+        with self.register_load_state_dict_pre_hook(take_table):
+            load_the_rest(state, prefix, metadata, strict, lacking, unexpected, errors)
+        state.update(table)
+        lacking = [key for key in lacking if key.removeprefix(prefix) not in STATE_KEYS]
+        if table and lacking:
+            _logger.warning(
+                "load_state_dict: the state lacks %s, which stay as they are. Up to 0.4.0, the tensors that a subclass "
+                "adds to a keyed embedding were not saved",
+                ", ".join(lacking),
+            )
+        else:
+            missing.extend(lacking)
+
+        rows = table.get(prefix + "weight")
         if self._is_left_out() and (rows is None or rows.is_meta):
             return
-        if not isinstance(self.weight, KeyedWeight):
-            super()._load_from_state_dict(state, prefix, metadata, strict, missing, unexpected, errors)
-            return
-        for hook in _compat.load_hooks(self).values():
-            hook(state, prefix, metadata, strict, missing, unexpected, errors)
-        own = {key.removeprefix(prefix): value for key, value in state.items() if key.startswith(prefix)}
-        own = self.weight.own.completed(own)
-        unexpected.extend(prefix + key for key in own if key not in STATE_KEYS)
-        missing.extend(lacking := [prefix + key for key in STATE_KEYS if key not in own])
-        if not lacking:
-            try:
-                self.weight.own.load_state_dict(own)
-            except InvalidArgumentError as error:
-                errors.append(f"{prefix}{error}")
-        elif len(lacking) < len(STATE_KEYS):  # also with strict=False: its rows must not be dropped in silence
-            errors.append(
-                f"{prefix}weight: expected the whole state of a keyed table, got one without {lacking[0]!r}; carry the "
-                "rows of another kind of table over with assign"
-            )
+        if isinstance(self.weight, KeyedWeight):
+            _load_table(self.weight.own, table, prefix, missing, errors)
+        else:
+            super()._load_from_state_dict(table, prefix, metadata, strict, missing, unexpected, errors)
 
 
 class KeyedEmbedding(AbstractKeyedEmbedding):
@@ -343,3 +350,20 @@ def _new_weight(
     spec = TableSpec((-1, check_count("embedding_dim", dim)), numpys)
     own = ModuleTable.of(spec, Keying.of(init, seed, "", admit_after, evict_after))
     return KeyedWeight(own, is_meta=str(device) == "meta")
+
+
+def _load_table(
+    table: ModuleTable, state: dict[str, torch.Tensor], prefix: str, missing: list[str], errors: list[str]
+) -> None:
+    own = table.completed({key.removeprefix(prefix): value for key, value in state.items()})
+    missing.extend(lacking := [prefix + key for key in STATE_KEYS if key not in own])
+    if not lacking:
+        try:
+            table.load_state_dict(own)
+        except InvalidArgumentError as error:
+            errors.append(f"{prefix}{error}")
+    elif len(lacking) < len(STATE_KEYS):  # also with strict=False: its rows must not be dropped in silence
+        errors.append(
+            f"{prefix}weight: expected the whole state of a keyed table, got one without {lacking[0]!r}; carry the "
+            "rows of another kind of table over with assign"
+        )

@@ -70,8 +70,8 @@ def _as_leaf(argument: object) -> object:
 def _untraced() -> Iterator[None]:
     """Return a block that `torch.jit.trace` does not record."""
     state = torch._C._get_tracing_state()  # noqa: SLF001
-    torch._C._set_tracing_state(None)  # noqa: SLF001
+    torch._C._set_tracing_state(None)  # type: ignore[attr-defined]  # noqa: SLF001
     try:
         yield
     finally:
-        torch._C._set_tracing_state(state)  # noqa: SLF001
+        torch._C._set_tracing_state(state)  # type: ignore[attr-defined]  # noqa: SLF001
