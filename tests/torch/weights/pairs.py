@@ -14,6 +14,7 @@ import safetensors.torch
 import torch
 from torch import nn
 
+import gradquorum as gq
 import gradquorum.torch as gqt
 from tests.torch.weights.programs import DIM, ROWS, is_waiting
 
@@ -132,7 +133,7 @@ class Program:
         """Compare only the losses, because a look at all rows would end their waiting before the next feature."""
         self.history.append(f"{num_steps} steps")
         batches = self.batches(num_steps)
-        self._assert_close(self.ours.train(batches), self.plain.train(batches))
+        self.assert_close(self.ours.train(batches), self.plain.train(batches))
 
     def check_rows_wait(self):
         self.train()
@@ -141,9 +142,9 @@ class Program:
 
     def check_serves(self, model):
         with torch.no_grad():
-            self._assert_close(model(ALL_IDS), self.plain.model(ALL_IDS))
+            self.assert_close(model(ALL_IDS), self.plain.model(ALL_IDS))
 
-    def _assert_close(self, got, expected):
+    def assert_close(self, got, expected):
         tolerance = TOLERANCES[self.setup.dtype]
         torch.testing.assert_close(got, expected, rtol=tolerance, atol=tolerance)
 
@@ -222,6 +223,28 @@ def roll_back(saver, program):
     load(program.ours)
 
 
+def resume_from_live_states(program):
+    """The new optimizers adopt the very tensors of the old ones."""
+    loaded = Training(program.setup, gqt.optim, seed=-1)
+    loaded.model.load_state_dict(program.ours.model.state_dict())
+    _load_states(loaded.optimizers, [one.state_dict() for one in program.ours.optimizers])
+    program.ours.close_pool()
+    program.ours = loaded
+
+
+def hold_states(program):
+    states = [one.state_dict() for one in (program.ours.model, *program.ours.optimizers)]
+    program.train(2)
+    program.ours.close_pool()
+    del states
+
+
+def load_tables(program):
+    gqt.save_checkpoint(program.folder / "served", program.ours.model, program.ours.optimizers)
+    rows = gq.load_tables(program.folder / "served").lookup({"table.weight": ALL_IDS * program.ours.model.stride})
+    program.assert_close(torch.from_numpy(rows["table.weight"]), program.plain.model.table.weight)
+
+
 def go_on_with_deepcopy(program):
     _go_on_with(program, *copy.deepcopy((program.ours.model, program.ours.optimizers)))
 
@@ -292,8 +315,24 @@ def train_in_pool_and_close_it(program):
     program.ours.close_pool()
 
 
-_ON_SAME_MODEL = [keep_deepcopy, freeze, unsparsify, save_script, save_trace, open_pool, train_in_pool_and_close_it]
-FEATURES = {one.__name__: one for one in (*_ON_SAME_MODEL, go_on_with_deepcopy, go_on_with_pickle)} | {
+FEATURES = {
+    one.__name__: one
+    for one in (
+        resume_from_live_states,
+        hold_states,
+        load_tables,
+        go_on_with_deepcopy,
+        go_on_with_pickle,
+        keep_deepcopy,
+        freeze,
+        unsparsify,
+        save_script,
+        save_trace,
+        open_pool,
+        train_in_pool_and_close_it,
+    )
+}
+FEATURES |= {
     f"{use.__name__}_{saver.__name__}": functools.partial(use, saver)
     for use in (save, resume, roll_back)
     for saver in (with_torch_save, with_copied_states, with_safetensors, with_save_checkpoint)
