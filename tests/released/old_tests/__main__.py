@@ -22,7 +22,7 @@ EXPORTED = ["tests", "examples", "docs", "benchmarks", "pyproject.toml", "*.md"]
 
 LEFT_OUT = [
     # These test private modules, the build and the project's tools.
-    *("core", "fuzz", "install", "benchmarks", "test_site.py", "test_tiers.py"),
+    *("core", "fuzz", "install", "benchmarks", "pool/test_schedule.py", "test_site.py", "test_tiers.py"),
     # Today's copy of this folder checks the same records.
     "released",
 ]
