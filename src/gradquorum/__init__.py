@@ -4,30 +4,11 @@ Workers offer gradients as (indices, values). Stale ones are dropped; a taker wa
 their mean. Start with `SparseConditionalAccumulator`.
 """
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from gradquorum._version import __version__
+from gradquorum.api import lazy_names as _lazy_names
 from gradquorum.api import legacy_names as _legacy_names
-from gradquorum.api.accumulators import ConditionalAccumulator, ConditionalAccumulatorBase, SparseConditionalAccumulator
-from gradquorum.api.connect import attach, connect
-from gradquorum.api.groups import AccumulatorGroup
-from gradquorum.core.engine import engine_name
-from gradquorum.core.errors import (
-    CancelledError,
-    CheckpointError,
-    ClosedError,
-    DeadlineExceededError,
-    GradQuorumError,
-    InvalidArgumentError,
-    InvalidDTypeError,
-    ResourceExhaustedError,
-    StaleGradientWarning,
-    UnavailableError,
-)
-from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
-from gradquorum.core.inputs.staleness import Defer, Weighted, Window
-from gradquorum.core.values.gradients import GroupGradient, IndexedSlices, SparseGradient
-from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 
 _MODULES = {
     "init": "gradquorum",
@@ -39,17 +20,44 @@ _MODULES = {
     "torch": "torch",
     "typing": "gradquorum",
 }
-"""Those that are loaded when they are first named, with the package that each needs."""
-_LAZY = {
+"""The public modules, with the package that each needs."""
+_HOMES = {
+    "AccumulatorGroup": ".api.groups",
+    "ApplyReceipt": ".core.values.receipts",
+    "ApplyStatus": ".core.values.receipts",
+    "CancelledError": ".core.errors",
+    "CheckpointError": ".core.errors",
+    "ClosedError": ".core.errors",
+    "ConditionalAccumulator": ".api.accumulators",
+    "ConditionalAccumulatorBase": ".api.accumulators",
+    "DeadlineExceededError": ".core.errors",
+    "Defer": ".core.inputs.staleness",
+    "DenseSpec": ".core.inputs.specs",
+    "GradQuorumError": ".core.errors",
+    "GroupGradient": ".core.values.gradients",
+    "IndexedSlices": ".core.values.gradients",
+    "InvalidArgumentError": ".core.errors",
+    "InvalidDTypeError": ".core.errors",
     "Parameters": ".api.parameters",
+    "ResourceExhaustedError": ".core.errors",
     "Server": ".api.server",
+    "SparseConditionalAccumulator": ".api.accumulators",
+    "SparseGradient": ".core.values.gradients",
+    "SparseSpec": ".core.inputs.specs",
+    "StaleGradientWarning": ".core.errors",
     "SyncReplicas": ".training",
+    "UnavailableError": ".core.errors",
+    "Weighted": ".core.inputs.staleness",
+    "Window": ".core.inputs.staleness",
     "WorkerPool": ".pool.group_pool",
+    "attach": ".api.connect",
+    "connect": ".api.connect",
+    "engine_name": ".core.engine",
     "load_tables": ".api.saved_tables",
     "shared_table": ".tables",
     "string_ids": ".api.strings",
 }
-"""Public names that are loaded in the same way, with their modules."""
+"""The module of each public name. It is loaded when the name is first used."""
 
 if TYPE_CHECKING:
     from gradquorum import init as init
@@ -60,10 +68,34 @@ if TYPE_CHECKING:
     from gradquorum import tensorflow as tensorflow
     from gradquorum import torch as torch
     from gradquorum import typing as typing
+    from gradquorum.api.accumulators import (
+        ConditionalAccumulator,
+        ConditionalAccumulatorBase,
+        SparseConditionalAccumulator,
+    )
+    from gradquorum.api.connect import attach, connect
+    from gradquorum.api.groups import AccumulatorGroup
     from gradquorum.api.parameters import Parameters
     from gradquorum.api.saved_tables import load_tables
     from gradquorum.api.server import Server
     from gradquorum.api.strings import string_ids
+    from gradquorum.core.engine import engine_name
+    from gradquorum.core.errors import (
+        CancelledError,
+        CheckpointError,
+        ClosedError,
+        DeadlineExceededError,
+        GradQuorumError,
+        InvalidArgumentError,
+        InvalidDTypeError,
+        ResourceExhaustedError,
+        StaleGradientWarning,
+        UnavailableError,
+    )
+    from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
+    from gradquorum.core.inputs.staleness import Defer, Weighted, Window
+    from gradquorum.core.values.gradients import GroupGradient, IndexedSlices, SparseGradient
+    from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
     from gradquorum.pool.group_pool import WorkerPool
     from gradquorum.tables.shared import shared_table
     from gradquorum.training import SyncReplicas
@@ -107,7 +139,9 @@ __all__ = [
 ]
 
 _legacy_names.install_aliases()
-_legacy_names.set_public_module(__name__, map(globals().get, __all__))
+_lazy_names.offer_modules(
+    __name__, ["api", "core", "core.host", "core.inputs", "core.rounds", "core.system", "core.values", "targets"]
+)
 
 
 def __dir__() -> list[str]:
@@ -119,14 +153,6 @@ def __dir__() -> list[str]:
 
 if not TYPE_CHECKING:  # else every misspelt name would be an Any
 
-    def __getattr__(name: str) -> Any:
-        """Load what only some programs need when it is first named."""
-        import importlib
-
-        if name in _LAZY:
-            found = globals()[name] = getattr(importlib.import_module(_LAZY[name], __name__), name)
-            _legacy_names.set_public_module(__name__, [found])
-            return found
-        if name in _MODULES or name in _legacy_names.MOVED or name in ("tables", "training"):
-            return importlib.import_module(f"{__name__}.{name}")
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    def __getattr__(name: str) -> object:
+        """Load a name when it is first used: `gradquorum run` must start without NumPy."""
+        return _lazy_names.load(__name__, _HOMES, name)

@@ -1,6 +1,6 @@
-"""The `gradquorum` command, with `gradquorum demo`, `bench`, `serve`, `top` and `doctor`.
+"""The `gradquorum` command, with `gradquorum run`, `demo`, `bench`, `serve`, `top` and `doctor`.
 
-Only this package imports click and rich (extra `cli`); the library does without them.
+Only this package imports click and rich (extra `cli`); the library and `run` do without them.
 """
 
 from __future__ import annotations
@@ -9,8 +9,8 @@ import io
 import sys
 from collections.abc import Sequence
 
-from gradquorum.cli.memory import brief_shortages, explain_shortage
 from gradquorum.cli.output import drop_output
+from gradquorum.launcher.command import run
 
 __all__ = ["main"]
 
@@ -26,11 +26,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
     Returns:
         0 on success, 2 for invalid input, 130 after Ctrl-C, 1 if memory runs out or click or rich is not installed.
         Each failure prints one line to standard error, but for an output that nobody reads to its end, as in
-        ``| head``: 1, in silence. Any other exception is a bug, and is raised.
+        ``| head``: 1, in silence. Any other exception is a bug, and is raised. `run` ends as its program does.
     """
+    words = list(sys.argv[1:] if arguments is None else arguments)
+    if words[:1] == ["run"]:
+        return run(words[1:])
+
+    from gradquorum.cli.memory import brief_shortages, explain_shortage  # It would delay `run`.
+
     try:
         with brief_shortages():
-            return _run(list(sys.argv[1:] if arguments is None else arguments))
+            return _run(words)
     except KeyboardInterrupt:
         print("gradquorum: interrupted", file=sys.stderr)
         return _INTERRUPTED

@@ -10,6 +10,7 @@ from gradquorum.cli.demo.command import demo
 from gradquorum.cli.doctor import doctor
 from gradquorum.cli.serve import serve
 from gradquorum.cli.top import top
+from gradquorum.launcher import command as launcher
 
 
 @click.group(invoke_without_command=True)
@@ -19,6 +20,16 @@ def gradquorum(context: click.Context) -> None:
     """Gather sparse gradients from many workers, drop the stale ones, wait for a quorum."""
     if context.invoked_subcommand is None:
         click.echo(context.get_help())
+
+
+@gradquorum.command(
+    short_help=launcher.SUMMARY, add_help_option=False, context_settings={"ignore_unknown_options": True}
+)
+@click.argument("words", nargs=-1, type=click.UNPROCESSED)
+@click.pass_context
+def run(context: click.Context, words: tuple[str, ...]) -> None:
+    """List `run` among the commands. `main` usually starts it without click."""
+    context.exit(launcher.run(list(words)))
 
 
 gradquorum.add_command(bench)

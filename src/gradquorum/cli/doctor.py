@@ -47,6 +47,8 @@ def doctor() -> None:
         spec = importlib.util.find_spec(package)
         if spec is not None and spec.origin is not None:  # a folder of that name has none
             checks[extra] = partial(_check_extra, package, module)
+    if "torch" in checks:
+        checks["run"] = _check_run
     has_failed = False
     for name, check in checks.items():
         try:
@@ -88,6 +90,18 @@ def _check_processes() -> str:
     return "a server answers and shares memory, and a worker starts"
 
 
+def _check_run() -> str:
+    from gradquorum.torch.weights.self_check import find_fault
+
+    if gq.engine_name != "native":
+        return "speeds nothing up without the native engine"
+    if fault := find_fault():
+        raise RuntimeError(fault)
+    return "this PyTorch passes our check, so `gradquorum run` and `sparsify` can speed tables up"
+
+
 def _check_extra(package: str, module: str) -> str:
-    importlib.import_module(module)
+    adapter = importlib.import_module(module)
+    for name in getattr(adapter, "__all__", ()):
+        getattr(adapter, name)  # Some are loaded only now.
     return f"{package} {getattr(importlib.import_module(package), '__version__', '')}".rstrip()

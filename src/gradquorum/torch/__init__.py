@@ -6,7 +6,6 @@ The accumulators themselves accept tensors and sparse COO gradients in place of 
 parameters, and return tensors.
 """
 
-import importlib as _importlib
 import typing as _typing
 
 try:
@@ -18,22 +17,55 @@ except ModuleNotFoundError as error:
         "gradquorum.torch needs PyTorch; install it with: pip install torch", name="torch"
     ) from error
 
-from gradquorum.api.legacy_names import set_public_module as _set_public_module
+from gradquorum.api import lazy_names as _lazy_names
 from gradquorum.core.engine import share_openmp_threads as _share_openmp_threads
-from gradquorum.torch.assignment import assign_grads
-from gradquorum.torch.checkpoints.folder import load_checkpoint, save_checkpoint
-from gradquorum.torch.clipping import clip_grad_norm_
-from gradquorum.torch.freezing import freeze
-from gradquorum.torch.gradients import apply_grad, take_grad
-from gradquorum.torch.micro_batches.accumulator import MicroBatchAccumulator
-from gradquorum.torch.modules import module_specs
-from gradquorum.torch.nn.embeddings import Embedding, EmbeddingBag
-from gradquorum.torch.nn.fuse import fuse
-from gradquorum.torch.nn.keyed import KeyedEmbedding, KeyedEmbeddingBag
-from gradquorum.torch.nn.sparsify import sparsify, unsparsify
-from gradquorum.torch.pool.pool import WorkerPool
-from gradquorum.torch.replicas.parameters import load_parameters, make_parameters
-from gradquorum.torch.replicas.replica import fetch, make_replica
+
+if _typing.TYPE_CHECKING:
+    from gradquorum.torch import optim as optim
+    from gradquorum.torch.assignment import assign_grads
+    from gradquorum.torch.automatic.switch import disable, enable
+    from gradquorum.torch.checkpoints.folder import load_checkpoint, save_checkpoint
+    from gradquorum.torch.clipping import clip_grad_norm_
+    from gradquorum.torch.freezing import freeze
+    from gradquorum.torch.gradients import apply_grad, take_grad
+    from gradquorum.torch.micro_batches.accumulator import MicroBatchAccumulator
+    from gradquorum.torch.modules import module_specs
+    from gradquorum.torch.nn.embeddings import Embedding, EmbeddingBag
+    from gradquorum.torch.nn.fuse import fuse
+    from gradquorum.torch.nn.keyed import KeyedEmbedding, KeyedEmbeddingBag
+    from gradquorum.torch.nn.sparsify import sparsify, unsparsify
+    from gradquorum.torch.pool.pool import WorkerPool
+    from gradquorum.torch.replicas.parameters import load_parameters, make_parameters
+    from gradquorum.torch.replicas.replica import fetch, make_replica
+    from gradquorum.torch.report import explain
+
+_HOMES = {
+    "Embedding": ".nn.embeddings",
+    "EmbeddingBag": ".nn.embeddings",
+    "KeyedEmbedding": ".nn.keyed",
+    "KeyedEmbeddingBag": ".nn.keyed",
+    "MicroBatchAccumulator": ".micro_batches.accumulator",
+    "WorkerPool": ".pool.pool",
+    "apply_grad": ".gradients",
+    "assign_grads": ".assignment",
+    "clip_grad_norm_": ".clipping",
+    "disable": ".automatic.switch",
+    "enable": ".automatic.switch",
+    "explain": ".report",
+    "fetch": ".replicas.replica",
+    "freeze": ".freezing",
+    "fuse": ".nn.fuse",
+    "load_checkpoint": ".checkpoints.folder",
+    "load_parameters": ".replicas.parameters",
+    "make_parameters": ".replicas.parameters",
+    "make_replica": ".replicas.replica",
+    "module_specs": ".modules",
+    "save_checkpoint": ".checkpoints.folder",
+    "sparsify": ".nn.sparsify",
+    "take_grad": ".gradients",
+    "unsparsify": ".nn.sparsify",
+}
+"""The module of each public name. It is loaded when the name is first used."""
 
 __all__ = [
     "Embedding",
@@ -45,6 +77,9 @@ __all__ = [
     "apply_grad",
     "assign_grads",
     "clip_grad_norm_",
+    "disable",
+    "enable",
+    "explain",
     "fetch",
     "freeze",
     "fuse",
@@ -59,15 +94,17 @@ __all__ = [
     "unsparsify",
 ]
 
-_set_public_module(__name__, map(globals().get, __all__))
+_lazy_names.offer_modules(__name__, ["checkpoints", "nn", "pool", "pool.local", "pool.ray", "weights"])
 _share_openmp_threads()  # PyTorch's
 
-if _typing.TYPE_CHECKING:
-    from gradquorum.torch import optim as optim
-else:
+
+def __dir__() -> list[str]:
+    """List the public names as well as what has been loaded."""
+    return sorted({*__all__, *globals()})
+
+
+if not _typing.TYPE_CHECKING:  # else every misspelt name would pass
 
     def __getattr__(name: str) -> object:
-        """Load `optim` when it is first named: it imports PyTorch's compiler, which takes a second."""
-        if name == "optim":
-            return _importlib.import_module("gradquorum.torch.optim")
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        """Load a name when it is first used. `optim` alone takes a second, as it imports PyTorch's compiler."""
+        return _lazy_names.load(__name__, _HOMES, name)

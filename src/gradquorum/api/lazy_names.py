@@ -1,0 +1,46 @@
+"""Loading the names of a package when they are first used."""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import sys
+from collections.abc import Iterable, Mapping
+
+from gradquorum.api.legacy_names import set_public_module
+
+
+def load(package: str, homes: Mapping[str, str], name: str) -> object:
+    """Return a public name of a package, or one of its modules. This is the package's `__getattr__`.
+
+    Args:
+        package: the package's full name.
+        homes: for each public name, the module that defines it, relative to the package.
+        name: the attribute that the package lacks so far.
+    """
+    if name not in homes:
+        return _load_module(package, name)
+    # Threads deadlock if one imports this package while another begins with a module in it.
+    importlib.import_module("gradquorum.core.engine")
+    found = getattr(importlib.import_module(homes[name], package), name)
+    set_public_module(package, [found])
+    setattr(sys.modules[package], name, found)
+    return found
+
+
+def offer_modules(package: str, folders: Iterable[str]) -> None:
+    """Let folders load their modules when named, so that a path such as `gq.core.errors` needs no import."""
+    for folder in folders:
+        module = importlib.import_module(f"{package}.{folder}")
+        vars(module).setdefault("__getattr__", functools.partial(_load_module, module.__name__))
+
+
+def _load_module(package: str, name: str) -> object:
+    path = f"{package}.{name}"
+    if name.isidentifier() and not name.startswith("__"):
+        try:
+            return importlib.import_module(path)
+        except ModuleNotFoundError as error:
+            if error.name != path:
+                raise
+    raise AttributeError(f"module {package!r} has no attribute {name!r}")

@@ -1,0 +1,96 @@
+"""The options of `gradquorum run`, and the environment that it gives to the program."""
+
+from __future__ import annotations
+
+import os
+import sys
+import tempfile
+
+from gradquorum.launcher import notes, program
+
+SUMMARY = "Run a PyTorch program with faster steps on its embedding tables."
+
+_HELP = f"""\
+Usage: gradquorum run [OPTIONS] SCRIPT [ARGUMENTS]...
+       gradquorum run [OPTIONS] -m MODULE [ARGUMENTS]...
+       gradquorum run [OPTIONS] COMMAND [ARGUMENTS]...
+
+  {SUMMARY}
+
+  The program needs no change. A command may be anything that starts Python,
+  such as torchrun. All words after the program's name are the program's.
+
+Options:
+  --quiet     Omit the report at the end.
+  --no-defer  Let no row wait for its update. This is for code that reads a
+              table's memory behind PyTorch's back.
+  --help      Show this message and exit."""
+
+_STARTUP_FOLDER = os.path.join(os.path.dirname(os.path.abspath(__file__)), "startup")
+_HUGE_PAGES_SETTING = "/sys/kernel/mm/transparent_hugepage/enabled"
+
+
+def run(words: list[str]) -> int:
+    """Run the program that the words after `run` name. Return its exit status, unless this process becomes it."""
+    options, words = [], list(words)
+    while words and words[0] in ("--quiet", "--no-defer"):
+        options.append(words.pop(0))
+    if words and words[0] in ("--help", "-h"):
+        print(_HELP)
+        return 0
+    if words and words[0] == "--":
+        del words[0]
+    try:
+        return program.end_like(_launch(program.find(words), options))
+    except program.LaunchError as error:
+        print(f"gradquorum run: {error}", file=sys.stderr)
+        return error.status
+
+
+def _launch(command: list[str], options: list[str]) -> int:
+    notes_path = _create_notes()
+    status = None
+    try:
+        status = program.start(command, _environment(options, notes_path))
+        return status
+    finally:
+        notes.conclude(notes_path, quiet="--quiet" in options or status != 0)
+
+
+def _create_notes() -> str:
+    """Return the path of an empty file, or an empty path if there is no place for one."""
+    try:
+        descriptor, path = tempfile.mkstemp(prefix="gradquorum-run-")
+    except OSError:
+        return ""
+    os.close(descriptor)
+    return path
+
+
+def _environment(options: list[str], notes_path: str) -> dict[str, str]:
+    environment = {
+        **os.environ,
+        "PYTHONPATH": os.pathsep.join(filter(None, [_STARTUP_FOLDER, os.environ.get("PYTHONPATH")])),
+        notes.OPTIONS_VARIABLE: " ".join(["on", *options]),
+        notes.PATH_VARIABLE: notes_path,
+        notes.PROCESS_VARIABLE: str(os.getpid()),
+    }
+    if _has_huge_pages_on_request():
+        environment.setdefault("THP_MEM_ALLOC_ENABLE", "1")
+    if _has_replaced_c_locale():
+        del environment["LC_CTYPE"]
+    return environment
+
+
+def _has_huge_pages_on_request() -> bool:
+    try:
+        with open(_HUGE_PAGES_SETTING, "rb") as file:
+            return b"[madvise]" in file.read()
+    except OSError:
+        return False
+
+
+def _has_replaced_c_locale() -> bool:
+    """Tell whether our own Python has set `LC_CTYPE` (PEP 538). That would keep the next one out of its UTF-8 mode."""
+    chose_utf8 = sys.flags.utf8_mode == 1 and "PYTHONUTF8" not in os.environ and sys.version_info < (3, 15)
+    return chose_utf8 and "LC_ALL" not in os.environ and os.environ.get("LC_CTYPE") in ("C.UTF-8", "C.utf8", "UTF-8")

@@ -1,0 +1,141 @@
+"""Finding the program that the user has named, and starting it.
+
+The command becomes the program if that is our own Python, which can conclude the run itself. Its process id, signals
+and exit status are then the program's. For any other program, and on Windows, the command waits.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import sys
+
+# These are the exit statuses of Python and of the shells.
+_BAD_USAGE = 2
+_CANNOT_START = 126
+_NOT_FOUND = 127
+
+
+class LaunchError(Exception):
+    """The program cannot be started. `status` is the exit status for that."""
+
+    def __init__(self, message: str, status: int = _BAD_USAGE) -> None:
+        super().__init__(message)
+        self.status = status
+
+
+def find(words: list[str]) -> list[str]:
+    """Return the command line for a script, a module or a command with its arguments."""
+    if words in ([], ["-m"], ["-c"]):
+        raise LaunchError("expected a script, -m and a module, or a command, as in: gradquorum run train.py")
+    name, *arguments = words
+    if name.startswith(("-m", "-c")):
+        return [sys.executable, *words]
+    if name.startswith("-"):
+        raise LaunchError(
+            f"expected --quiet, --no-defer or a program, got {name!r}; "
+            "give Python its options as in: gradquorum run python -u train.py"
+        )
+    is_script = name.endswith((".py", ".pyc", ".pyw", ".pyz"))
+    if is_script and os.path.exists(name):
+        return [sys.executable, *words]
+    if path := shutil.which(name):
+        return [path, *arguments]
+    if is_script:
+        raise LaunchError(f"there is no script {os.path.abspath(name)!r}")
+    if not os.path.exists(name):
+        raise LaunchError(f"{name!r} is neither a file nor a command on the PATH", _NOT_FOUND)
+    if name.endswith(".ipynb"):
+        raise LaunchError(f"{name!r} is a notebook; try: gradquorum run jupyter execute {name}")
+    interpreter = _interpreter_of(name)
+    if name.endswith(".sh") or (interpreter and "python" not in interpreter):
+        raise LaunchError(f"{name!r} is no Python script; try: gradquorum run {interpreter or 'sh'} {name}")
+    if os.path.isdir(name) and not os.path.exists(os.path.join(name, "__main__.py")):
+        raise LaunchError(f"{name!r} is a folder without a __main__.py; name the script in it")
+    return [sys.executable, *words]
+
+
+def start(command: list[str], environment: dict[str, str]) -> int:
+    """Become the program, or wait for it and return its status, which is negative if a signal has ended it."""
+    try:
+        if sys.platform != "win32" and _starts_our_python(command):
+            os.execve(command[0], command, environment)
+        return _wait_for(command, environment)
+    except OSError as error:
+        message = f"cannot start {command[0]!r}: {error.strerror}; if it is a script, check its #! line"
+        raise LaunchError(message, _CANNOT_START) from error
+
+
+def end_like(status: int) -> int:
+    """Die of the signal that has ended the program. If none has, return the status to exit with."""
+    if status >= 0 or sys.platform == "win32":
+        return status
+    import resource
+
+    number = -status
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # Our core dump would replace the program's.
+    if number != signal.SIGKILL:
+        signal.signal(number, signal.SIG_DFL)
+    signal.raise_signal(number)
+    return 128 + number  # The first process of a container survives its own signals.
+
+
+def _starts_our_python(command: list[str]) -> bool:
+    """Tell whether the program is this Python, with no option that could make it ignore the environment."""
+    path, *arguments = command
+    if not _is_our_python(path):
+        return _is_our_python(_interpreter_of(path))
+    first = next((word for word in arguments if word != "-u"), "")
+    return first.startswith(("-m", "-c")) or not first.startswith("-")
+
+
+def _is_our_python(path: str) -> bool:
+    # The Pythons of different virtual environments are links to the same file.
+    is_beside = os.path.dirname(os.path.abspath(path)) == os.path.dirname(sys.executable)
+    return is_beside and os.path.realpath(path) == os.path.realpath(sys.executable)
+
+
+def _interpreter_of(path: str) -> str:
+    """Return what follows the #! of a script, or an empty string."""
+    if not os.path.isfile(path) or not os.access(path, os.R_OK):  # Reading a pipe would use its text up.
+        return ""
+    with open(path, "rb") as file:
+        if file.read(2) != b"#!":
+            return ""
+        return file.readline().decode(errors="replace").strip()
+
+
+def _wait_for(command: list[str], environment: dict[str, str]) -> int:
+    import subprocess
+
+    child: subprocess.Popen[bytes] | None = None
+    early_signals = []
+
+    def pass_on(number: int, frame: object) -> None:
+        if child is None:
+            early_signals.append(number)
+        elif not _is_from_keyboard(number):
+            child.send_signal(number)
+
+    for name in ("SIGINT", "SIGQUIT", "SIGBREAK", "SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2"):
+        # A signal that is ignored, as under nohup, must stay so for the child.
+        if hasattr(signal, name) and signal.getsignal(signal.Signals[name]) != signal.SIG_IGN:
+            signal.signal(signal.Signals[name], pass_on)
+    child = subprocess.Popen(command, env=environment, close_fds=False)
+    for number in early_signals:
+        os.kill(child.pid, number)
+    return child.wait()
+
+
+def _is_from_keyboard(number: int) -> bool:
+    """Tell whether a signal seems to come from the terminal, which has sent it to the child as well."""
+    if sys.platform == "win32":
+        return True
+    if number not in (signal.SIGINT, signal.SIGQUIT):
+        return False
+    try:
+        with open(os.ctermid(), "rb", buffering=0) as terminal:
+            return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
+    except OSError:
+        return False

@@ -1,0 +1,104 @@
+"""Calls `enable` as soon as the program has imported PyTorch.
+
+This runs in every Python below `gradquorum run`, from 3.7 on, even in one that lacks gradquorum. It imports next to
+nothing: the program may have modules with the names of the standard library's.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from importlib.abc import Loader
+    from importlib.machinery import ModuleSpec
+    from types import ModuleType
+
+    from gradquorum.launcher import notes
+else:
+    # The notes are read from their file, so that a Python without gradquorum can leave one.
+    notes = type(sys)("_gradquorum_notes")
+    _path = os.path.join(os.path.dirname(os.path.dirname(__file__)), "notes.py")
+    type(__spec__.loader)(notes.__name__, _path).exec_module(notes)
+
+_OPTIONS = os.environ.get(notes.OPTIONS_VARIABLE, "").split()
+
+
+class _TorchFinder:
+    """Lets the other finders find PyTorch, and wraps its loader."""
+
+    def __init__(self) -> None:
+        self._is_asking = False
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if name != "torch" or self._is_asking:
+            return None
+        self._is_asking = True  # Python holds its import lock meanwhile.
+        try:
+            specs = (finder.find_spec(name, path, target) for finder in sys.meta_path if hasattr(finder, "find_spec"))
+            spec = next(filter(None, specs), None)
+        finally:
+            self._is_asking = False
+        if spec is not None and spec.loader is not None:
+            spec.loader = _TorchLoader(spec, spec.loader)  # type: ignore[assignment] # It passes the other calls on.
+        return spec
+
+
+class _TorchLoader:
+    """Loads PyTorch with its own loader, and then switches us on."""
+
+    def __init__(self, spec: ModuleSpec, loader: Loader) -> None:
+        self._spec = spec
+        self._loader = loader
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(object.__getattribute__(self, "_loader"), name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        self._spec.loader = module.__loader__ = self._loader
+        self._loader.exec_module(module)
+        # This is a new list, because another thread may be going through the old one.
+        sys.meta_path = [finder for finder in sys.meta_path if not isinstance(finder, _TorchFinder)]
+        _switch_on()
+
+
+def _switch_on() -> None:
+    import importlib.util
+
+    try:
+        spec = importlib.util.find_spec("gradquorum")
+        if spec is None or spec.origin is None:  # A mere folder of that name has no origin.
+            notes.add(notes.OTHER_PYTHON, sys.executable)
+            return
+        switch = importlib.import_module("gradquorum.torch.automatic.switch")
+        switch.enable(defer="--no-defer" not in _OPTIONS, quiet="--quiet" in _OPTIONS)
+    except Exception as error:
+        # `warnings.warn` would stop a program that turns warnings into errors.
+        cause = " ".join(f"{type(error).__name__}: {error}".split())
+        if notes.add(notes.FAILED, cause):
+            notes.say(f"gradquorum: warning: the program runs without us ({cause}); try `gradquorum doctor`")
+    else:
+        notes.add(notes.ENABLED)
+
+
+def _conclude(first_process: str | None) -> None:
+    """Have the last word, if this is the process that the command has become."""
+    if first_process == str(os.getpid()):
+        lacks_module = sys.argv[:1] == ["-m"]  # Python replaces this word when it has found the module.
+        notes.conclude(notes.PATH, quiet="--quiet" in _OPTIONS or lacks_module or hasattr(sys, "last_value"))
+
+
+def _start() -> None:
+    notes.add(notes.STARTED)
+    atexit.register(_conclude, os.environ.get(notes.PROCESS_VARIABLE))  # The first to be registered runs last.
+    if "torch" in sys.modules:  # A .pth file has imported it.
+        _switch_on()
+    else:
+        sys.meta_path.insert(0, _TorchFinder())
+
+
+if _OPTIONS:
+    _start()

@@ -1,0 +1,1 @@
+"""Faster steps for programs that do not know of us."""

@@ -1,0 +1,44 @@
+"""The report that a process writes to standard error as it ends, if it has trained."""
+
+from __future__ import annotations
+
+import atexit
+import functools
+import multiprocessing
+import multiprocessing.util
+import os
+
+from gradquorum.launcher import notes
+from gradquorum.torch.report import explain
+
+_reported_by: int | None = None
+"""The id of the process that has reported. A spawned child gets to both of our hooks."""
+
+
+@functools.cache
+def report_at_exit() -> None:
+    """Have this process and its forked children report as they end. Further calls change nothing."""
+    if "--quiet" in os.environ.get(notes.OPTIONS_VARIABLE, "").split():
+        return
+    atexit.register(_report)
+    # The children of multiprocessing may end by `os._exit`. They run only the finalizers that they have registered.
+    multiprocessing.util.register_after_fork(_report, lambda _: _report_at_end_of_child())
+    if multiprocessing.parent_process() is not None:
+        _report_at_end_of_child()
+
+
+def _report_at_end_of_child() -> None:
+    multiprocessing.util.Finalize(None, _report, exitpriority=0)
+
+
+def _report() -> None:
+    global _reported_by
+    explanation = explain()
+    if _reported_by == os.getpid() or not (explanation.tables or explanation.has_stepped):
+        return
+    _reported_by = os.getpid()
+    if explanation.tables or not notes.is_kept():
+        notes.say(str(explanation))
+        notes.add(notes.REPORTED)
+    else:
+        notes.add(notes.NO_TABLE, str(explanation))  # The command says it once, unless another process has tables.
