@@ -11,8 +11,8 @@ import ctypes
 import inspect
 import operator
 from collections import OrderedDict
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from types import FunctionType
 from typing import Any, NoReturn, Protocol, TypeVar
 
@@ -117,8 +117,8 @@ def is_allocated_by_pytorch(tensor: Tensor) -> bool:
 _may_assign_data = _function("_has_compatible_shallow_copy_type", "sparsify")
 
 
-def watch_data_assignments(hook: Callable[[Tensor], None]) -> object:
-    """Call ``hook(value)`` in each ``tensor.data = value`` that involves a dispatch subclass, while the result lives.
+def watch_data_assignments(hook: Callable[[Tensor], None]) -> Hook:
+    """Call ``hook(value)`` in each ``tensor.data = value`` that involves a dispatch subclass. Return what ends that.
 
     PyTorch tells no subclass of that assignment, but it asks the dispatcher whether the two tensors are compatible.
     """
@@ -131,7 +131,8 @@ def watch_data_assignments(hook: Callable[[Tensor], None]) -> object:
 
     library = torch.library.Library("aten", "IMPL")
     library.impl("_has_compatible_shallow_copy_type", torch.compiler.disable(may_assign), "PythonTLSSnapshot")
-    return library
+    end: Hook = _attribute("_destroy", "sparsify")(library)
+    return end
 
 
 _EXPORTERS = {
@@ -188,6 +189,18 @@ def is_transformed() -> bool:
     return bool(is_recorded or are_transforms_active() or _dual_level(torch.autograd.forward_ad) >= 0)
 
 
+@contextmanager
+def untraced() -> Iterator[None]:
+    """Return a block that `torch.jit.trace` does not record."""
+    get_state, set_state = (_function(f"_C._{verb}_tracing_state", "tracing a keyed table") for verb in ("get", "set"))
+    state = get_state()
+    set_state(None)
+    try:
+        yield
+    finally:
+        set_state(state)
+
+
 _scaler_states = _attribute("_per_optimizer_states", "MicroBatchAccumulator(scaler=)")
 
 
@@ -235,6 +248,27 @@ def make_compiler(backend: object, fullgraph: bool, dynamic: bool | None) -> obj
     return _function("_dynamo.optimize", _COMPILING)(backend, nopython=fullgraph, dynamic=dynamic)
 
 
+def compilers() -> list[tuple[object, str]]:
+    """Return the owner and name of the functions with which TorchScript, Dynamo and an export begin."""
+    places = [(_function("_dynamo.output_graph.OutputGraph", "enable"), "__init__")]
+    if hasattr(script := _function("jit._recursive", "enable"), "create_script_module"):
+        places.append((script, "create_script_module"))
+    return places
+
+
+def has_compiled() -> bool:
+    """Tell whether Dynamo may have compiled code."""
+    return bool(_attribute("seen", "enable")(_function("_dynamo.convert_frame.input_codes", "enable")))
+
+
+# Optimizers
+
+GROUP_METHOD = "_init_group"
+"""The method by which a step collects a group's tensors. `enable` leaves a subclass that overrides it alone."""
+OPTIMIZER_LOAD_HOOKS = "_optimizer_load_state_dict_pre_hooks", "_optimizer_load_state_dict_post_hooks"
+"""The attributes with an optimizer's hooks around `load_state_dict`."""
+
+
 # Modules
 
 own_parameters: Callable[[nn.Module], dict[str, Tensor | None]] = _attribute("_parameters", "fuse and pools")
@@ -243,6 +277,14 @@ own_buffers: Callable[[nn.Module], dict[str, Tensor | None]] = _attribute("_buff
 """Returns the dict in which a module keeps its buffers."""
 load_hooks: Callable[[nn.Module], dict[int, Hook]] = _attribute("_load_state_dict_pre_hooks", "keyed tables")
 """Returns the hooks that a module must run before it loads a state."""
+hooks_after_load: Callable[[nn.Module], dict[int, Hook]] = _attribute("_load_state_dict_post_hooks", "load_checkpoint")
+"""Returns those that it runs afterwards."""
+LOAD_METHOD = "_load_from_state_dict"
+"""The method by which a module loads its own entries."""
+CONVERT_METHOD = "_apply"
+"""The method behind `Module.to`, `cuda`, `half` and their like."""
+METADATA = "_metadata"
+"""The attribute of a `state_dict` that has the versions of its modules."""
 GRAPH_ATTRIBUTE = "_graph"
 """The attribute of a `torch.fx.GraphModule` that a pool's workers do not get. Under another name it would be sent."""
 
@@ -250,6 +292,12 @@ _CALL_HOOKS = [
     _attribute(f"_{kind}_hooks", "fuse, replicas and pools")
     for kind in ("forward_pre", "forward", "backward_pre", "backward")
 ]
+
+
+def own_members(module: nn.Module) -> list[tuple[str, object]]:
+    """Return a module's parameters and children by name. It runs none of the module's code, which may be half built."""
+    dicts = [vars(module).get(name) for name in ("_parameters", "_modules")]
+    return [item for one in dicts if isinstance(one, dict) for item in one.copy().items()]
 
 
 def call_hooks(module: nn.Module) -> list[OrderedDict[int, Hook]]:

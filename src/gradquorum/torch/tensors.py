@@ -16,7 +16,7 @@ from gradquorum.core.errors import InvalidArgumentError
 
 DTYPES = {np.dtype("float32"): torch.float32, np.dtype("float64"): torch.float64}
 """PyTorch's name for each dtype that a table can have."""
-_TYPESTRS = {dtype: numpys.str for numpys, dtype in DTYPES.items()}
+_TYPESTRS = {dtype: f"=f{dtype.itemsize}" for dtype in DTYPES.values()}
 
 
 COVERED_DTYPES = (torch.float32, torch.float64)

@@ -120,3 +120,16 @@ def test_t1_file_of_transformers_loads_in_the_way_that_from_pretrained_advises(t
         Model.from_pretrained(tmp_path, config=config, local_files_only=True)
     library("safetensors.torch").load_model(loaded := Model(config), tmp_path / "model.safetensors")
     assert_same(loaded, model)
+
+
+def test_folder_from_before_the_tensors_of_a_subclass_were_saved_loads(tmp_path):
+    class Scaled(gq.torch.KeyedEmbedding):
+        def __init__(self):
+            super().__init__(1)
+            self.register_buffer("scale", torch.ones(1))
+
+    old, new = gq.torch.KeyedEmbedding(1), Scaled()
+    old.assign([7], [[0.5]])
+    gq.torch.save_checkpoint(tmp_path, old)
+    gq.torch.load_checkpoint(tmp_path, new)
+    assert new(torch.tensor(7)) == 0.5 and new.scale == 1

@@ -17,6 +17,7 @@ import gradquorum as gq
 
 torch = pytest.importorskip("torch")
 is_waiting = pytest.importorskip("tests.torch.weights.programs").is_waiting
+_compat = pytest.importorskip("gradquorum.torch._compat")
 nn, gqt = torch.nn, gq.torch
 
 IDS = torch.arange(6)
@@ -209,7 +210,9 @@ def test_ctrl_c_at_any_line_leaves_a_step_made_or_not_made(num_steps):
         def trace(frame, event, argument):
             if event == "line" and next(lines) == interrupted_line:
                 raise KeyboardInterrupt
-            return trace if frame.f_code.co_filename.endswith(("_adam.py", "sparsified.py", "waiting.py")) else None
+            return (
+                trace if frame.f_code.co_filename.endswith(("steps/adam.py", "sparsified.py", "waiting.py")) else None
+            )
 
         try:
             sys.settrace(trace)
@@ -516,7 +519,7 @@ def test_log_names_a_weight_that_was_replaced_later_and_the_option_that_is_slow(
 @pytest.mark.parametrize(
     ("name", "stand_in", "cause"),
     [
-        ("_compat.num_users", gqt._compat._function("_C._gone", "sparsify"), "_C._gone"),
+        ("_compat.num_users", _compat._function("_C._gone", "sparsify"), "_C._gone"),
         ("_compat.num_users", lambda tensor: 1, "count as users"),
         ("_compat.STATE_DICT_CODE", None, "hears of state_dict"),
         ("_compat.renew_gradient_hooks", id, "hooks outlast"),
@@ -524,9 +527,10 @@ def test_log_names_a_weight_that_was_replaced_later_and_the_option_that_is_slow(
     ],
 )
 def test_failed_check_gives_one_warning_and_pytorchs_results(name, stand_in, cause, monkeypatch, caplog, request):
-    for cached in gqt.weights.self_check.find_fault, gqt.nn.sparsify._passes_check:
-        cached.cache_clear()
-        request.addfinalizer(cached.cache_clear)
+    from gradquorum.torch.weights.self_check import passes_check
+
+    passes_check.cache_clear()
+    request.addfinalizer(passes_check.cache_clear)
     monkeypatch.setattr(f"gradquorum.torch.{name}", stand_in)
     model, _ = trained()
     (warning,) = caplog.messages

@@ -8,23 +8,24 @@ from torch import nn
 from torch.optim import Optimizer
 
 from gradquorum.torch import _compat
+from gradquorum.torch.nn.keyed import AbstractKeyedEmbedding, KeyedEmbedding, KeyedEmbeddingBag
 
 _KNOWN = "torch.nn.modules.module", "torch.nn.modules.batchnorm", "torch.optim.", "gradquorum."
 """The loading code in these modules accepts any state with the right names and shapes."""
 
-_LOAD_METHOD = "_load_from_state_dict"
-_MODULE_POST_HOOKS = "_load_state_dict_post_hooks"
-_OPTIMIZER_HOOKS = "_optimizer_load_state_dict_pre_hooks", "_optimizer_load_state_dict_post_hooks"
-
 
 def converts_state(module: nn.Module) -> bool:
     """Tell whether a module may rename, resize or drop its entries and its children's before they are loaded."""
-    return bool(_compat.load_hooks(module)) or _any_unknown([module.load_state_dict, getattr(module, _LOAD_METHOD)])
+    return bool(_compat.load_hooks(module)) or _any_unknown(
+        [module.load_state_dict, getattr(module, _compat.LOAD_METHOD)]
+    )
 
 
 def judges_keys(module: nn.Module) -> bool:
     """Tell whether a module may accept other entries than those of its own `state_dict`."""
-    return converts_state(module) or bool(getattr(module, _MODULE_POST_HOOKS))
+    if isinstance(module, AbstractKeyedEmbedding) and type(module) not in (KeyedEmbedding, KeyedEmbeddingBag):
+        return True  # Up to 0.4.0, the tensors that a subclass adds were not saved.
+    return converts_state(module) or bool(_compat.hooks_after_load(module))
 
 
 def has_extra_state(module: nn.Module) -> bool:
@@ -34,12 +35,12 @@ def has_extra_state(module: nn.Module) -> bool:
 
 def takes_hooks(optimizer: Optimizer) -> bool:
     """Tell whether an optimizer has hooks of its own. Most wrappers skip the constructor that makes room for them."""
-    return _OPTIMIZER_HOOKS[0] in vars(optimizer)
+    return _compat.OPTIMIZER_LOAD_HOOKS[0] in vars(optimizer)
 
 
 def has_own_loading(optimizer: Optimizer) -> bool:
     """Tell whether an optimizer has methods or hooks for loading that are neither PyTorch's nor ours."""
-    hooks = [hook for name in _OPTIMIZER_HOOKS for hook in vars(optimizer).get(name, {}).values()]
+    hooks = [hook for name in _compat.OPTIMIZER_LOAD_HOOKS for hook in vars(optimizer).get(name, {}).values()]
     return _any_unknown([optimizer.load_state_dict, optimizer.__setstate__, *hooks])
 
 

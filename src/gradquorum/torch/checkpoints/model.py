@@ -9,6 +9,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.torch import _compat
 from gradquorum.torch.checkpoints import custom
 from gradquorum.torch.checkpoints.trees import Decoder
 from gradquorum.torch.modules import Usage
@@ -17,8 +18,6 @@ from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 StateDict = dict[str, Any]
 
-_METADATA = "_metadata"
-"""The attribute of a `state_dict` with the versions of its modules, by which they convert old entries."""
 _ANOTHER = "it is the checkpoint of another model"
 
 
@@ -42,7 +41,7 @@ class ModelState:
 
     def to_save(self) -> dict[str, object]:
         """Return the model's values of a checkpoint. Their names are file format."""
-        versions = {name: entry.get("version") for name, entry in getattr(self.current, _METADATA, {}).items()}
+        versions = {name: entry.get("version") for name, entry in getattr(self.current, _compat.METADATA, {}).items()}
         return {"model": self._rest, "versions": versions}
 
     def tables(self, usages: Iterable[Usage]) -> dict[str, Tensor]:
@@ -72,7 +71,7 @@ class ModelState:
         self._saved.clear()
         self._saved.update(self._members | saved)
         for name, version in (versions or {}).items():
-            getattr(self._saved, _METADATA, {}).setdefault(name, {})["version"] = version
+            getattr(self._saved, _compat.METADATA, {}).setdefault(name, {})["version"] = version
 
     def may_refuse(self) -> bool:
         """Tell whether `load` may raise although `read` has not."""

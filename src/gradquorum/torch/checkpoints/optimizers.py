@@ -14,7 +14,6 @@ from gradquorum.tables.optimizers import Adagrad, SparseAdam
 from gradquorum.torch.checkpoints import custom
 from gradquorum.torch.checkpoints.trees import Decoder
 from gradquorum.torch.pool.ray.optimizers import state_rule
-from gradquorum.torch.weights.sparsified import MOMENTS, SparsifiedWeight
 
 StateDict = dict[str, Any]
 
@@ -78,7 +77,6 @@ class OptimizerStates:
         with contextlib.ExitStack() as stack:
             for optimizer in _with_hooks(self._inner):
                 stack.enter_context(_adding_columns(optimizer, columns))
-                stack.enter_context(_not_copying_moments(optimizer))
             for at, inner in enumerate(self._inner):
                 before = getattr(innermost_of(inner), "state", None)
                 if at in wrappers and at in self._wrappers:
@@ -154,30 +152,4 @@ def _adding_columns(optimizer: Optimizer, columns: Mapping[int, StateDict]) -> I
                 saved["state"][key] = saved["state"].get(key, {}) | state
 
     with optimizer.register_load_state_dict_pre_hook(add, prepend=True):
-        yield
-
-
-@contextlib.contextmanager
-def _not_copying_moments(optimizer: Optimizer) -> Iterator[None]:
-    """Carry a sparsified table's moments past Adam, which copies them in case the caller keeps them. We do not."""
-    carried: list[tuple[Tensor, str, Tensor]] = []
-
-    def take_out(_: Optimizer, saved: StateDict) -> None:
-        for _group, parameter, key in _keys_in(optimizer, saved):
-            if not isinstance(parameter, SparsifiedWeight) or not parameter.is_cpu:
-                continue
-            state = saved["state"].get(key, {})
-            for name in MOMENTS:
-                if isinstance(moment := state.get(name), Tensor) and moment.dtype == parameter.dtype:
-                    carried.append((parameter, name, moment))
-                    state[name] = moment.new_empty(0)
-
-    def put_back(_: Optimizer) -> None:
-        for parameter, name, moment in carried:
-            optimizer.state[parameter][name] = moment
-
-    with (
-        optimizer.register_load_state_dict_pre_hook(take_out),
-        optimizer.register_load_state_dict_post_hook(put_back, prepend=True),
-    ):
         yield

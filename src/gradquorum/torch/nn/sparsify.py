@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import logging
 from typing import TypeVar
 
@@ -12,9 +11,8 @@ from torch import Tensor, nn
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch.modules import survey
 from gradquorum.torch.tensors import COVERED_DTYPES
-from gradquorum.torch.weights.self_check import find_fault
-from gradquorum.torch.weights.sparsified import SparsifiedWeight, make_plain, make_sparsified
-from gradquorum.torch.weights.waiting import Alias
+from gradquorum.torch.weights.self_check import passes_check
+from gradquorum.torch.weights.sparsified import SparsifiedWeight, make_plain, make_sparsified, watch_pytorchs_adam
 
 M = TypeVar("M", bound=nn.Module | Tensor)
 
@@ -67,7 +65,9 @@ def sparsify(model: M, *, defer: bool = True) -> M:
         if type(weight) is not SparsifiedWeight:
             _convert(name, weight)
         if type(weight) is SparsifiedWeight:
+            watch_pytorchs_adam()
             weight.policy.name = name
+            weight.policy.is_automatic = False
             weight.policy.defers = defer
             if not defer:
                 weight.waiting.end()
@@ -99,11 +99,16 @@ def unsparsify(model: M) -> M:
     for name, weight in _tables_of(model).items():
         if type(weight) is SparsifiedWeight and not make_plain(weight):
             _logger.warning(
-                "%s: its rows no longer wait, but it is no plain parameter yet, because a view, a graph, TorchScript or "
-                "DistributedDataParallel holds it; delete that, and call unsparsify again",
+                "%s: its rows no longer wait, but it is no plain parameter yet, because a view, a graph, TorchScript "
+                "or DistributedDataParallel holds it; delete that, and call unsparsify again",
                 name,
             )
     return model
+
+
+def is_small(weight: Tensor) -> bool:
+    """Tell whether a table is quicker as it is. That goes by its size, and never by a clock, so that bits repeat."""
+    return weight.numel() < SMALL_TABLE
 
 
 def _tables_of(model: object) -> dict[str, Tensor]:
@@ -115,21 +120,12 @@ def _tables_of(model: object) -> dict[str, Tensor]:
 
 
 def _convert(name: str, weight: Tensor) -> None:
-    # A parameter that was made of another table's `.data` is an `Alias`.
-    is_covered = type(weight) in (nn.Parameter, Alias) and weight.is_cpu and weight.dtype in COVERED_DTYPES
+    is_covered = type(weight) is nn.Parameter and weight.is_cpu and weight.dtype in COVERED_DTYPES
     if not is_covered or weight.layout is not torch.strided or weight.ndim != 2:
         _logger.info("%s: sparsify needs a matrix of float32 or float64 on the CPU, and leaves this as it is", name)
-    elif weight.numel() >= SMALL_TABLE and _passes_check() and not make_sparsified(weight):
+    elif not is_small(weight) and passes_check() and not make_sparsified(weight):
         _logger.warning(
             "%s: sparsify leaves this table as it is, because it is in use; call sparsify before the model is wrapped, "
             "compiled or run",
             name,
         )
-
-
-@functools.cache
-def _passes_check() -> bool:
-    fault = find_fault()
-    if fault is not None:
-        _logger.warning("tables train at PyTorch's own speed, because %s", fault)
-    return fault is None

@@ -1,29 +1,26 @@
-"""What all our optimizers share: dividing a step between the kernels and PyTorch, and saving and loading."""
+"""What all our optimizers share: handing the step to a stepper, and saving and loading."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
-from gradquorum.core.engine import engine_name
-from gradquorum.core.engine.row_updates import RowUpdate
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.tables import optimizers
-from gradquorum.torch.optim._steps import FusedStep, KeyedStep, is_covered
+from gradquorum.torch.automatic.switch import find_tables_if_enabled
+from gradquorum.torch.steps.stepper import AbstractStepper, Group, with_groups
 from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight
 from gradquorum.torch.weights.module_table import check_optimizer_state
-from gradquorum.torch.weights.sparsified import SparsifiedWeight
-
-Group = dict[str, Any]
-"""A group of parameters, with its options."""
+from gradquorum.torch.weights.sparsified import settle
 
 
 class FusedOptimizer:
-    """Divides a step between the kernels and PyTorch. Subclasses give the rule, and PyTorch's class as a second base.
+    """Base of our optimizers. Subclasses give the stepper, and PyTorch's class as a second base.
 
     It is no `Optimizer` itself. pykeen indexes the subclasses of `Optimizer` by name, and skips only those whose parent
     is of another package: below a parent of ours it would find a second ``Adagrad``, and fail to import.
@@ -34,10 +31,7 @@ class FusedOptimizer:
     state: dict[Any, dict[str, Any]]
     """The state of each parameter, as in PyTorch."""
 
-    _rule: type[optimizers.RowOptimizer]
-    """The row optimizer that has the same state."""
-    _uncovered_options: tuple[str, ...] = ()
-    """A group in which one of these is set is left to PyTorch."""
+    _stepper_class: type[AbstractStepper]
     _was_made_fused = False
 
     @property
@@ -52,18 +46,13 @@ class FusedOptimizer:
     def _step_supports_amp_scaling(self, value: bool) -> None:
         self._was_made_fused = value
 
-    def _begin_step(self, group: Group, parameter: Tensor) -> RowUpdate:
-        """Make a parameter's state if it has none, count the step in it, and return the step for the kernels."""
-        raise NotImplementedError
-
     def _step_unfused(self, groups: Sequence[Group]) -> None:
         """Step these groups by the code of the class of PyTorch that this one replaces."""
         step = super(FusedOptimizer, type(self)).step  # type: ignore[misc] # of the second base
         if getattr(step, "hooked", False):  # the hooks run around our own step
             step = step.__wrapped__
-        view: Any = object.__new__(type(self))
-        vars(view).update(vars(self), param_groups=groups)
-        step(view)
+        optimizer = cast(Optimizer, self)
+        step(with_groups(type(optimizer), optimizer, groups))
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Step all parameters that have a gradient, and return what the closure returns.
@@ -84,93 +73,10 @@ class FusedOptimizer:
     @torch.compiler.disable  # type: ignore[untyped-decorator] # the kernels are nothing that it could trace
     def _step_parameters(self) -> None:
         """Check all parameters, and only then step them."""
-        steps, unfused = [], []
-        for group in self.param_groups:
-            ours, rest = self._prepare_group(group)
-            steps += ours
-            if rest:
-                unfused.append({**group, "params": rest})
-        if unfused:  # These come first, because PyTorch may refuse them.
-            self._step_unfused(unfused)
-        for step in steps:
-            step()
-
-    def _prepare_group(self, group: Group) -> tuple[list[Callable[[], None]], list[Tensor]]:
-        """Return what steps a group by the kernels, and those of its parameters that are left to PyTorch."""
-        covers_options = self._covers_options(group)
-        steps, rest = [], []
-        for parameter in group["params"]:
-            if parameter.grad is None:
-                continue
-            step = self._prepare_step(group, parameter, covers_options)
-            if step is None:
-                rest.append(parameter)
-                if type(parameter) is SparsifiedWeight and not parameter.grad.is_sparse:
-                    parameter.policy.count_slow_step(self._why_uncovered(group))
-            else:
-                steps.append(step)
-        return steps, rest
-
-    def _covers_options(self, group: Group) -> bool:
-        return engine_name == "native" and not any(group.get(name) for name in self._uncovered_options)
-
-    def _why_uncovered(self, group: Group) -> str:
-        options = [name for name in self._uncovered_options if group.get(name)]
-        cause = options[0] if options else "an extreme option, its state, its dtype or its device"
-        return f"{cause} needs PyTorch's own {type(self).__name__}"
-
-    def _skips_zero_rows(self, group: Group) -> bool:
-        """Tell whether a dense gradient's rows of zeros change nothing, so that a step may leave them out."""
-        return not group["weight_decay"] and group.get("eps", 1) > 0
-
-    def _prepare_step(self, group: Group, parameter: Tensor, covers_options: bool) -> Callable[[], None] | None:
-        """Check a parameter and its gradient. Return what steps it by the kernels, or None to leave it to PyTorch."""
-        self._check_state(parameter)
-        step: FusedStep | KeyedStep
-        if type(parameter) is KeyedWeight:
-            step = self._prepare_keyed(group, parameter)
-        elif covers_options and is_covered(parameter, self._state_of(parameter)):
-            step = FusedStep.of(parameter, negate=group.get("maximize", False), as_rows=self._skips_zero_rows(group))
-        else:
-            return None
-        return lambda: step.run(self._begin_step(group, parameter), self._state_of(parameter))
-
-    def _prepare_keyed(self, group: Group, parameter: KeyedWeight) -> KeyedStep:
-        for name in self._uncovered_options:
-            if group.get(name):
-                raise InvalidArgumentError(
-                    f"step: expected no {name} for a keyed table, got {group[name]!r}; gradquorum.torch.optim leaves "
-                    "that option to PyTorch, so give the table a parameter group without it. Nothing has changed"
-                )
-        OPTIMIZERS.add(self)
-        parameter.own.attach_optimizer_state(
-            self.state[parameter] if self._rule.state_names else {}, self._row_optimizer()
-        )
-        return KeyedStep.of(parameter, negate=group.get("maximize", False))
-
-    def _row_optimizer(self) -> optimizers.RowOptimizer:
-        """Return one that gives a new row the state that it begins with."""
-        return self._rule()
-
-    def _check_state(self, parameter: Tensor) -> None:
-        """Refuse a state of another shape, which `load_state_dict` lets in."""
-        expected = self._state_shape(parameter)
-        if type(parameter) is KeyedWeight:
-            expected = len(self.state.get(parameter, {}).get("ids", ())), *expected[1:]
-        for tensor in self._state_of(parameter):
-            if tensor.shape != expected:
-                raise InvalidArgumentError(
-                    f"step: expected a state of shape {list(expected)} for a parameter of shape "
-                    f"{list(parameter.shape)}, got {list(tensor.shape)}; resize the state with the parameter, or make "
-                    "a new optimizer. Nothing has changed"
-                )
-
-    def _state_shape(self, parameter: Tensor) -> Any:
-        return parameter.shape
-
-    def _state_of(self, parameter: Tensor) -> list[Any]:
-        state = self.state.get(parameter, {})
-        return [state[name] for name in self._rule.state_names if name in state]
+        stepper = self._stepper_class(cast(Optimizer, self), self._step_unfused)
+        find_tables_if_enabled(stepper)
+        for action in stepper.prepare(self.param_groups):
+            action()
 
     # Saving and loading. Our hooks are the innermost, so the user's can change what is loaded, and see the result.
 
@@ -209,12 +115,13 @@ class FusedOptimizer:
     def _check_keyed_states(self, saved: dict[str, Any]) -> None:
         if [len(one["params"]) for one in saved["param_groups"]] != [len(one["params"]) for one in self.param_groups]:
             return  # PyTorch refuses that.
+        stepper = self._stepper_class
         for parameter, key in self._keys_in(saved):
             state = saved["state"][key]
             if type(parameter) is KeyedWeight and state:
                 where = f"load_state_dict: state[{key!r}]"
-                check_optimizer_state(where, state, self._rule.state_names, self._state_shape(parameter)[1:])
-                counts_steps = self._rule in (optimizers.Adagrad, optimizers.SparseAdam)
+                check_optimizer_state(where, state, stepper.rule.state_names, stepper.state_shape(parameter)[1:])
+                counts_steps = stepper.rule in (optimizers.Adagrad, optimizers.SparseAdam)
                 if counts_steps and not state.get("step", -1) >= 0:
                     raise InvalidArgumentError(f"{where}: step: expected a number of steps, got {state.get('step')}")
 
@@ -222,6 +129,7 @@ class FusedOptimizer:
         """Return a parameter's state with all its numbers, in plain tensors."""
         if type(parameter) is KeyedWeight:
             return parameter.own.whole_state(state)
+        settle(state)
         return state
 
     def _restore_state(self, parameter: Tensor, saved: dict[str, Any]) -> None:

@@ -3,19 +3,43 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
 
 from torch import Tensor
+from torch.nn import Parameter
 
 from gradquorum.torch import _compat
+from gradquorum.torch.patches import Function, Patches
 from gradquorum.torch.weights.base import replaced
 from gradquorum.torch.weights.gradients import TableGradient
 from gradquorum.torch.weights.waiting import Watched, use_all_tables
 
+_patches: Patches | None = None
+
+
+def close_bypasses() -> None:
+    """Close them, unless they are closed. This waits for the first table, because it imports PyTorch's compiler."""
+    global _patches
+    if _patches is not None:
+        return
+    _keep_compiler_out()
+    with Patches() as patches:
+        for owner, name in _compat.exporters():
+            patches.wrap(owner, name, _export)
+        patches.wrap(Parameter, "__new__", _make_parameter)
+        patches.callback(_compat.watch_data_assignments(_before_assignment))
+        _patches = patches.pop_all()
+
+
+def reopen_bypasses() -> None:
+    """Leave PyTorch as it was."""
+    global _patches
+    if _patches is not None:
+        _patches.close()
+        _patches = None
+
 
 @functools.cache
-def close_bypasses() -> object:
-    """Close them until the process ends. This waits for the first table, because it imports PyTorch's compiler."""
+def _keep_compiler_out() -> None:
     reason = (
         "the lookups of a table that gradquorum.torch.sparsify has changed run outside the graph; for one graph, call "
         "gradquorum.torch.unsparsify(model) first"
@@ -26,19 +50,19 @@ def close_bypasses() -> object:
         (TableGradient, "__torch_dispatch__"),
     ):
         setattr(kind, name, classmethod(_compat.disable_compiler(getattr(kind, name).__func__, reason)))
-    for owner, name in _compat.exporters():
-        setattr(owner, name, _with_current_rows(getattr(owner, name)))
-    return _compat.watch_data_assignments(_before_assignment)  # The cache keeps the registration alive.
 
 
-def _with_current_rows(export: Callable[..., object]) -> Callable[..., object]:
-    @functools.wraps(export)
-    def call(*args: object, **kwargs: object) -> object:
-        if not (args and isinstance(args[0], Tensor)):  # Python cannot list all tensors of a module or a graph.
-            use_all_tables("an export")
-        return export(*replaced(Watched, lambda one: one.as_plain("an export"), args), **kwargs)
+def _export(original: Function, /, *args: object, **kwargs: object) -> object:
+    if not (args and isinstance(args[0], Tensor)):  # Python cannot list all tensors of a module or a graph.
+        use_all_tables("an export")
+    return original(*replaced(Watched, lambda one: one.as_plain("an export"), args), **kwargs)
 
-    return call
+
+def _make_parameter(original: Function, kind: type, data: object = None, requires_grad: bool = True) -> object:
+    """Make an ordinary parameter of a watched tensor. PyTorch would give it that tensor's class."""
+    if isinstance(data, Watched):
+        data = data.whole("Parameter")
+    return original(kind, data, requires_grad)
 
 
 def _before_assignment(value: Tensor) -> None:

@@ -189,6 +189,12 @@ class TableGradient(RowGradient):
         """Return the gradient that is zero except in these rows, which become its own."""
         return cls._holding(_Content(ids, rows), shape)
 
+    @classmethod
+    def around(cls, dense: Tensor) -> Self:
+        """Return one on the memory of a plain gradient."""
+        no_rows = dense.new_empty((0, *dense.shape[1:]))
+        return cls._holding(_Content(np.empty(0, np.int64), no_rows, dense.detach()), dense.shape)
+
     def dense(self) -> Tensor:
         """Return a plain tensor on all its numbers. They stay there, so that writes to that tensor count."""
         content = self.content
@@ -211,7 +217,7 @@ class TableGradient(RowGradient):
             self.content = data.content
             return
         dense = data.dense() if type(data) is TableGradient else data.detach()
-        self.content = _Content(self.ids[:0], dense.new_empty((0, *dense.shape[1:])), dense)
+        self.content = self.around(dense).content
         self.expose_memory()
 
     def __setitem__(self, index: Any, value: Any) -> None:

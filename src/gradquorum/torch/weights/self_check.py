@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import logging
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
@@ -19,6 +20,14 @@ from gradquorum.torch.weights.swapping import is_held_by_pytorch
 
 
 @functools.cache
+def passes_check() -> bool:
+    """Tell whether tables can be sparsified. If not, warn once."""
+    fault = find_fault()
+    if fault is not None:
+        logging.getLogger("gradquorum").warning("no table is sparsified, because %s", fault)
+    return fault is None
+
+
 def find_fault() -> str | None:
     """Return why no table can be sparsified in this process and what to do, or None if all is well."""
     if engine_name != "native":

@@ -18,9 +18,10 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, Floats
 from gradquorum.torch import _compat
+from gradquorum.torch.report import FIRST_STEP, ledger
 from gradquorum.torch.tensors import as_array
 from gradquorum.torch.weights.base import MemberWeight
-from gradquorum.torch.weights.bypasses import close_bypasses
+from gradquorum.torch.weights.bypasses import close_bypasses, reopen_bypasses
 from gradquorum.torch.weights.gradients import TableGradient, has_rows
 from gradquorum.torch.weights.mappings import is_loaded_checkpoint
 from gradquorum.torch.weights.swapping import become, is_held_by_pytorch
@@ -30,9 +31,12 @@ MOMENTS = "exp_avg", "exp_avg_sq"
 """The names of Adam's moments in an optimizer's state."""
 _MOST_TOUCHED = 0.25
 """If a step touches a larger share of the rows, one pass over all of them is quicker."""
-_FOREIGN_MEMORY = "NumPy, a file or another process may have its memory; give it its own: weight.data = weight.clone()"
+_FOREIGN_MEMORY = "NumPy, a file or another process may have its memory\nGive it its own: weight.data = weight.clone()"
+_NOT_DEFERRED = "defer=False keeps all rows up to date"
 
 _logger = logging.getLogger("gradquorum")
+_in_use: weakref.WeakSet[WaitingPolicy] = weakref.WeakSet()
+"""The policies of all sparsified tables."""
 
 
 class SparsifiedWeight(Watched, torch.nn.Parameter):
@@ -48,13 +52,15 @@ class SparsifiedWeight(Watched, torch.nn.Parameter):
     def __new__(cls, data: Tensor, requires_grad: bool = True) -> Self:
         """Make one on a tensor's memory, like `torch.nn.Parameter`."""
         close_bypasses()
-        _watch_pytorchs_adam()
         self = _compat.make_subclass(cls, data, requires_grad)
         self.waiting = WaitingRows()
         self.policy = WaitingPolicy()
+        _in_use.add(self.policy)
         return self
 
-    def __deepcopy__(self, memo: dict[int, object]) -> Self:
+    def __deepcopy__(self, memo: dict[int, object]) -> Tensor:
+        if self.policy.is_automatic:  # The copy is found again if it is trained.
+            return super().__deepcopy__(memo)
         other = type(self)(self.whole("deepcopy").clone(), self.requires_grad)
         other.policy.name = self.policy.name
         other.policy.defers = self.policy.defers
@@ -67,7 +73,7 @@ def make_sparsified(weight: Tensor) -> bool:
     if weakref.getweakrefs(weight) or is_held_by_pytorch(weight):
         return False
     content = SparsifiedWeight(weight.detach(), weight.requires_grad)
-    vars(content).update(weight.users_attributes() if isinstance(weight, Watched) else vars(weight))
+    vars(content).update(vars(weight))
     become(weight, content, weight.grad)
     return True
 
@@ -79,13 +85,21 @@ def make_plain(weight: SparsifiedWeight) -> bool:
     weight.waiting.end()
     for moment in weight.policy.watched_moments():
         become(moment, moment.memory(), None)
-    if is_held_by_pytorch(weight):
+    # `enable` lets only views and graphs hold its tables, and those pass their gradients on.
+    if not weight.policy.is_automatic and is_held_by_pytorch(weight):
         return False
+    _in_use.discard(weight.policy)
     grad = weight.grad
     if type(grad) is TableGradient:
         grad = grad.dense()
     become(weight, weight.as_plain("unsparsify"), grad)
     return True
+
+
+def unpatch_if_unused() -> None:
+    """Leave PyTorch as it was, unless some table is still sparsified."""
+    if not _in_use:
+        reopen_bypasses()
 
 
 class Sharing(Protocol):
@@ -104,12 +118,14 @@ class WaitingPolicy:
     Attributes:
         name: the table's name in its model, for the log.
         defers: the argument of `sparsify`.
-        sharing: the pool on this machine that the table is in, if any.
+        is_automatic: whether `enable` has sparsified the table. Its user then gets a report, and no log.
+        sharing: the pool on this machine, open or closed, that has given the table its memory.
     """
 
     def __init__(self) -> None:
         self.name = "a table"
         self.defers = True
+        self.is_automatic = False
         self.sharing: Sharing | None = None
         self._moments: list[weakref.ref[Tensor]] = []
         self._looked_at: int | None = None
@@ -138,52 +154,48 @@ class WaitingPolicy:
         """Step the touched rows, and let the others wait. Or return False, with all rows ready for one pass."""
         waiting = weight.waiting
         with _compat.unguarded():
-            if not self.defers:
-                waiting.end()
-                return False
+            shape = weight.shape
             obstacle = self._obstacle(weight, step, ids)
             if obstacle is None and waiting.table is None:
                 obstacle = self._begin(weight, state)
             waiting.whole_use = None
         if obstacle is None and ids is not None and waiting.step(step, ids, values):
-            self._num_steps += 1
+            self._count_quick_step(shape, ids)
             return True
         waiting.end()
-        self.count_slow_step(obstacle or "its betas or its weight decay are too extreme")
+        self.count_slow_step(shape, obstacle or "its betas or its weight decay are too extreme")
         return False
 
     def _obstacle(self, weight: SparsifiedWeight, step: AdamStep, ids: NDArray[np.int64] | None) -> str | None:
+        if not self.defers:
+            return _NOT_DEFERRED
         if step.penalty:
-            return "Adam's weight_decay gives every row a gradient; AdamW's does not"
-        if weight.waiting.whole_use is not None:
-            return f"all of it is used by {weight.waiting.whole_use}"
+            return "Adam's weight_decay gives every row a gradient\nAdamW's does not, but it trains another model."
         if ids is None:
-            line = weight.grad.content.needed_at if type(weight.grad) is TableGradient else None
-            return f"all of its gradient is used at {line}" if line else "its gradient is dense"
+            return _why_dense(weight)
+        if use := weight.waiting.whole_use:
+            return use if use == FIRST_STEP else f"all of it is used by {use}"
         if len(ids) > _MOST_TOUCHED * weight.shape[0]:
-            return f"a step touches {len(ids)} of its {weight.shape[0]} rows"
+            return "a step touches over a quarter of its rows"
         if _compat.num_users(weight) > 1 + (weight.waiting.table is not None):
             return "something else holds its memory, such as a state_dict, a view, an array or an autograd graph"
         return None
 
     def _begin(self, weight: SparsifiedWeight, state: dict[str, Tensor]) -> str | None:
-        """Put watched tensors in the place of the moments, and let rows wait. Or return why they cannot."""
+        """Turn the moments into watched tensors, and let rows wait. Or return why they cannot."""
         if not self._owns_memory(weight):
-            return _FOREIGN_MEMORY
-        moments = []
-        for name in MOMENTS:
-            old = weakref.ref(state[name])
-            moments.append(Alias(state[name], weight.waiting))
-            state[name] = moments[-1]
-            if (kept := old()) is not None:
-                state[name] = kept
-            if kept is not None or _compat.num_users(state[name]) > 1 or state[name].is_shared():
-                return f"something else holds the memory of its {name}"
+            return "other processes share its memory" if weight.is_shared() else _FOREIGN_MEMORY
+        moments = [state[name] for name in MOMENTS]
         self._moments = [weakref.ref(one) for one in moments]
+        for name, moment in zip(MOMENTS, moments, strict=True):
+            # It changes in place, because a program may have kept it, as in the checkpoint that it has loaded.
+            become(moment, Alias(moment.data, weight.waiting), None)
+            if _compat.num_users(moment) > 1 or moment.is_shared():
+                return f"something else holds the memory of its {name}"
         backlog = weight.waiting.make_backlog(as_array(weight.memory()))
         if self.sharing:
             backlog = self.sharing.share(weight, moments, backlog)
-        weight.waiting.begin(AdamTable(*(as_array(one.memory()) for one in (weight, *moments))), backlog)
+        weight.waiting.begin(AdamTable(*(as_array(one.memory()) for one in (weight, *self.watched_moments()))), backlog)
         return None
 
     def _owns_memory(self, weight: SparsifiedWeight) -> bool:
@@ -197,18 +209,36 @@ class WaitingPolicy:
             self._looked_at = memory.data_ptr()
         return self._is_loaded
 
-    def count_slow_step(self, reason: str) -> None:
+    def count_row_step(self, weight: SparsifiedWeight, ids: NDArray[np.int64] | None, skips_zero_rows: bool) -> None:
+        """Note a step of an optimizer that moves only the rows of its gradient."""
+        if ids is not None:
+            self._count_quick_step(weight.shape, ids)
+        elif skips_zero_rows:
+            self.count_slow_step(weight.shape, _why_dense(weight))
+        else:
+            self.count_slow_step(weight.shape, "this optimizer moves all rows of a table without sparse=True")
+        weight.waiting.whole_use = None
+
+    def _count_quick_step(self, shape: tuple[int, ...], ids: NDArray[np.int64]) -> None:
+        self._num_steps += 1
+        ledger.count_quick_step(self.name, shape, len(ids))
+
+    def count_slow_step(self, shape: tuple[int, ...], reason: str) -> None:
         """Note a step over all rows. Say once why, if that is the rule and not an exception."""
+        ledger.count_slow_step(self.name, shape, reason)
+        if self.is_automatic or reason is _NOT_DEFERRED:
+            return
         self._num_steps += 1
         self._num_slow_steps += 1
         if self._has_logged or self._num_slow_steps < 3 + self._num_steps // 4:
             return
         self._has_logged = True
         level = logging.WARNING if reason is _FOREIGN_MEMORY else logging.INFO
-        _logger.log(level, "%s: steps go over the whole table, because %s", self.name, reason)
+        _logger.log(level, "%s: steps go over the whole table, because %s", self.name, reason.replace("\n", ". "))
 
-    def warn_of_pytorchs(self, name: str) -> None:
+    def warn_of_pytorchs(self, shape: tuple[int, ...], name: str) -> None:
         """Say once that PyTorch's optimizer of this name steps the table."""
+        ledger.count_slow_step(self.name, shape, f"torch.optim.{name} steps it\nTake gradquorum.torch.optim.{name}.")
         if not self._has_warned:
             self._has_warned = True
             _logger.warning(
@@ -216,18 +246,32 @@ class WaitingPolicy:
             )
 
 
+def _why_dense(weight: SparsifiedWeight) -> str:
+    use = weight.waiting.whole_use
+    if use == FIRST_STEP:
+        return use
+    if use is not None:
+        is_penalty = use.partition(" ")[0].strip("_") in ("norm", "linalg_norm", "linalg_vector_norm", "pow", "square")
+        advice = "\nIf that is an L2 penalty, Adam's weight_decay is a faster way to write it." if is_penalty else ""
+        return f"all of it is used by {use}{advice}"
+    line = weight.grad.content.needed_at if type(weight.grad) is TableGradient else None
+    return f"all of its gradient is used at {line}" if line else "its gradient is dense"
+
+
 @functools.cache
-def _watch_pytorchs_adam() -> None:
+def watch_pytorchs_adam() -> None:
+    """From now on, warn a program that calls `sparsify`, but has not changed the import."""
     register_optimizer_step_pre_hook(_check_optimizer)
 
 
 def _check_optimizer(optimizer: torch.optim.Optimizer, *_: object) -> None:
-    """Warn a program that calls `sparsify`, but has not changed the import."""
-    if not torch.compiler.is_compiling() and (type(optimizer) is Adam or type(optimizer) is AdamW):
+    if ledger.is_enabled or torch.compiler.is_compiling():
+        return
+    if type(optimizer) is Adam or type(optimizer) is AdamW:
         for group in optimizer.param_groups:
             for one in group["params"]:
                 if type(one) is SparsifiedWeight and has_rows(one.grad):
-                    one.policy.warn_of_pytorchs(type(optimizer).__name__)
+                    one.policy.warn_of_pytorchs(one.shape, type(optimizer).__name__)
 
 
 def settle(state: dict[str, Tensor]) -> None:
@@ -236,4 +280,4 @@ def settle(state: dict[str, Tensor]) -> None:
         moment = state.get(name)
         if type(moment) is Alias:
             moment.waiting.end()
-            state[name] = moment.memory()
+            become(moment, moment.memory(), None)

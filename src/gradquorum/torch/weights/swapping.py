@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import weakref
-
 import torch
 from torch import Tensor
 from torch.autograd.graph import get_gradient_edge
@@ -42,16 +40,16 @@ def become(tensor: Tensor, content: Tensor, grad: Tensor | None) -> None:
         _compat.swap_contents(tensor, content)
         _compat.renew_gradient_hooks(tensor)
         if content.requires_grad and _compat.num_holders(content) > 1:
-            _pass_gradients_on(content, weakref.ref(tensor))
+            _pass_gradients_on(content, tensor)
 
 
-def _pass_gradients_on(old: Tensor, successor: weakref.ref[Tensor]) -> None:
+def _pass_gradients_on(old: Tensor, successor: Tensor) -> None:
     """Send the gradients of earlier graphs, which end in `old`, to its successor."""
 
     def pass_on(leaf: Tensor) -> None:
         grad, leaf.grad = leaf.grad, None
-        if (new := successor()) is not None and new.requires_grad:
-            new.backward(grad)
+        if successor.requires_grad:
+            successor.backward(grad)
 
     # These take the place of the user's hooks, which would otherwise run twice.
     old.register_hook(lambda grad: grad)

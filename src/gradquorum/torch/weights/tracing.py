@@ -6,14 +6,14 @@ one call of Python. Such a trace reads the live table and trains it, but PyTorch
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any, NoReturn
 
 import torch
 from torch import Tensor
 
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.torch import _compat
 from gradquorum.torch.weights.table import AbstractTableWeight
 
 
@@ -36,7 +36,7 @@ class FreezeTheModelToSaveThisLookup(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, lookup: Callable[..., Tensor], *arguments: object) -> Tensor:
         """Look up, in an autograd graph of its own."""
-        with _untraced(), torch.enable_grad():
+        with _compat.untraced(), torch.enable_grad():
             ctx.arguments = [_as_leaf(one) for one in arguments]
             ctx.output = lookup(*ctx.arguments)
             output: Tensor = ctx.output.detach()
@@ -64,14 +64,3 @@ def _as_leaf(argument: object) -> object:
     if isinstance(argument, Tensor) and argument.requires_grad:
         return argument.detach().requires_grad_()
     return argument
-
-
-@contextlib.contextmanager
-def _untraced() -> Iterator[None]:
-    """Return a block that `torch.jit.trace` does not record."""
-    state = torch._C._get_tracing_state()  # noqa: SLF001
-    torch._C._set_tracing_state(None)  # type: ignore[attr-defined]  # noqa: SLF001
-    try:
-        yield
-    finally:
-        torch._C._set_tracing_state(state)  # type: ignore[attr-defined]  # noqa: SLF001

@@ -17,6 +17,7 @@ from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, Floats
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.torch import _compat
+from gradquorum.torch.report import FIRST_STEP
 from gradquorum.torch.tensors import as_array
 from gradquorum.torch.weights.base import NEED_NO_NUMBERS, READ_MEMORY, find, name_of, replaced, users_line
 from gradquorum.torch.weights.row_lookups import LOOKUPS, written_ids
@@ -51,7 +52,7 @@ class WaitingRows:
         self.table: AdamTable | None = None
         self.backlog: Backlog | None = None
         # A new table counts as just read, so that a run that resumes decides as the run that has saved it did.
-        self.whole_use: str | None = "its creation"
+        self.whole_use: str | None = FIRST_STEP
         self._lock = new_rlock()
 
     def make_backlog(self, weight: Floats) -> Backlog:
@@ -143,7 +144,7 @@ class Watched(Tensor):
         waiting: the rows of its table.
     """
 
-    OWN_ATTRIBUTES = "waiting", "policy", "_is_param"  # The last is how PyTorch marks an `Alias` as a parameter.
+    OWN_ATTRIBUTES = "waiting", "policy"
 
     waiting: WaitingRows
 
@@ -165,14 +166,12 @@ class Watched(Tensor):
         return rows
 
     def detach(self) -> Tensor:
-        """Do what `Tensor.detach` does. Two of its callers need a certain class of result."""
+        """Do what `Tensor.detach` does. A `state_dict` needs a plain tensor."""
         if torch.compiler.is_dynamo_compiling():
             return torch.detach(self)
         caller = sys._getframe(1).f_code  # noqa: SLF001
         if caller is _compat.STATE_DICT_CODE:
             return self.whole("state_dict")
-        if caller is torch.nn.Parameter.__new__.__code__:
-            return type(self)(self.whole("Parameter"))
         return super().detach()
 
     @classmethod

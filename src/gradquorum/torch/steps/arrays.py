@@ -109,7 +109,11 @@ class FusedStep(NamedTuple):
     @classmethod
     def of(cls, parameter: Tensor, *, negate: bool, as_rows: bool = False) -> FusedStep:
         """Prepare the step of a parameter. Arguments and errors are those of `gradient_of`."""
-        return cls(parameter, as_matrix(parameter), *gradient_of(parameter, negate=negate, as_rows=as_rows))
+        ids, values = gradient_of(parameter, negate=negate, as_rows=as_rows)
+        if type(parameter) is SparsifiedWeight:
+            parameter.waiting.end()
+            parameter.policy.count_row_step(parameter, ids, skips_zero_rows=as_rows)
+        return cls(parameter, as_matrix(_memory_of(parameter)), ids, values)
 
     def run(self, update: RowUpdate, state: Sequence[Tensor]) -> None:
         """Step the parameter and its state in place, on as many threads as PyTorch may use."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
@@ -22,8 +22,9 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.system import pages
 from gradquorum.tables import optimizers
 from gradquorum.torch.layouts import as_dense
-from gradquorum.torch.optim._base import FusedOptimizer, Group
-from gradquorum.torch.optim._steps import as_matrix, gradient_of, is_covered, is_covered_gradient
+from gradquorum.torch.report import ledger
+from gradquorum.torch.steps.arrays import as_matrix, gradient_of, is_covered, is_covered_gradient
+from gradquorum.torch.steps.stepper import AbstractStepper, Action, Group
 from gradquorum.torch.tensors import COVERED_DTYPES
 from gradquorum.torch.weights.keyed import is_keyed
 from gradquorum.torch.weights.sparsified import MOMENTS, SparsifiedWeight, settle
@@ -36,29 +37,32 @@ _LARGE = 1 << 20
 """From so many elements on, the log names a table that is not sparsified."""
 
 _logger = logging.getLogger("gradquorum")
-_looked_at: weakref.WeakKeyDictionary[DenseAdam, set[tuple[int, int]]] = weakref.WeakKeyDictionary()
+_looked_at: weakref.WeakKeyDictionary[torch.optim.Optimizer, set[tuple[int, int]]] = weakref.WeakKeyDictionary()
 
 
-class DenseAdam(FusedOptimizer):
-    """What `Adam` and `AdamW` share."""
+class AdamStepper(AbstractStepper):
+    """The step of `Adam` and `AdamW`."""
 
-    _rule = optimizers.SparseAdam
-    _uncovered_options = ("amsgrad", "capturable", "differentiable")
+    rule = optimizers.SparseAdam
+    uncovered_options = ("amsgrad", "capturable", "differentiable")
 
-    def _covers_options(self, group: Group) -> bool:
-        if getattr(self, "found_inf", None) is not None:  # A `GradScaler` has left its work to PyTorch's fused step.
-            return False
-        if not super()._covers_options(group):
-            return False
+    def why_uncovered(self, group: Group) -> str | None:
+        """Return why the options of a group need PyTorch's code, or None if the kernels cover them."""
+        if reason := super().why_uncovered(group):
+            return reason
+        if getattr(self.optimizer, "found_inf", None) is not None:  # The scaler has left its work to the fused step.
+            return self._needs_pytorch("GradScaler with fused=True")
         if (group["foreach"] or group["fused"]) and _has_repeats(group):  # These do not step one after the other.
-            return False
+            return self._needs_pytorch("a parameter that is listed twice")
         is_finite = math.isfinite(group["lr"] + group["eps"] + group["weight_decay"])
-        return is_finite and group["eps"] >= _SMALLEST_EPS and all(0 <= beta < 1 for beta in group["betas"])
+        if is_finite and group["eps"] >= _SMALLEST_EPS and all(0 <= beta < 1 for beta in group["betas"]):
+            return None
+        return self._needs_pytorch("an extreme lr, eps or beta")
 
-    def _prepare_group(self, group: Group) -> tuple[list[Callable[[], None]], list[Tensor]]:
-        if _logger.isEnabledFor(logging.INFO):
-            _log_plain_tables(group["params"], _looked_at.setdefault(self, set()))
-        if not self._covers_options(group) or _has_repeats(group):
+    def _prepare_group(self, group: Group) -> tuple[list[Action], list[Tensor]]:
+        if _logger.isEnabledFor(logging.INFO) and not ledger.is_enabled:
+            _log_plain_tables(group["params"], _looked_at.setdefault(self.optimizer, set()))
+        if self.why_uncovered(group) or _has_repeats(group):
             return super()._prepare_group(group)
         small, others = [], []
         for parameter in group["params"]:
@@ -82,13 +86,13 @@ class DenseAdam(FusedOptimizer):
         step(parameters, grads, means, squares, [], counts, **options)
 
     def _decouples_decay(self, group: Group) -> bool:
-        return bool(group.get("decoupled_weight_decay", isinstance(self, AdamW)))
+        return bool(group.get("decoupled_weight_decay", isinstance(self.optimizer, AdamW)))
 
-    def _prepare_step(self, group: Group, parameter: Tensor, covers_options: bool) -> Callable[[], None] | None:
+    def _prepare_parameter(self, group: Group, parameter: Tensor, covers_options: bool) -> Action | None:
         if is_keyed(parameter):
             raise InvalidArgumentError(
-                f"step: expected tables of a fixed size for {type(self).__name__}, which moves all rows, got a keyed "
-                "table; step that with SparseAdam of gradquorum.torch.optim. Nothing has changed"
+                f"step: expected tables of a fixed size for {type(self.optimizer).__name__}, which moves all rows, got "
+                "a keyed table; step that with SparseAdam of gradquorum.torch.optim. Nothing has changed"
             )
         state = self.state.get(parameter, {})
         if type(parameter) is SparsifiedWeight and parameter.policy.is_waiting_for(parameter, state):
@@ -146,16 +150,6 @@ class DenseAdam(FusedOptimizer):
         finally:
             for parameter, grad in sparse.items():
                 parameter.grad = grad
-
-    def _saved_state(self, parameter: Tensor, state: dict[str, Any]) -> dict[str, Any]:
-        settle(state)
-        return state
-
-    def _restore_state(self, parameter: Tensor, saved: dict[str, Any]) -> None:
-        """Copy a table's moments. Programs keep the checkpoint that they have loaded, and then no row could wait."""
-        if type(parameter) is SparsifiedWeight:
-            state = self.state[parameter]
-            state.update({name: state[name].clone() for name in MOMENTS if name in state})
 
 
 def _log_plain_tables(parameters: Sequence[Tensor], looked_at: set[tuple[int, int]]) -> None:

@@ -1,0 +1,88 @@
+"""Finding the tables among an optimizer's parameters, and their names. An optimizer does not know its model."""
+
+from __future__ import annotations
+
+import functools
+import gc
+import itertools
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor, nn
+
+from gradquorum.torch import _compat
+from gradquorum.torch.modules import EMBEDDINGS
+
+_WORTH_A_SEARCH = 1 << 19
+"""A matrix with a full gradient may be an embedding under a penalty. From so many numbers on, we look whether it is."""
+_CONTAINERS = nn.Module, nn.ModuleDict, nn.ModuleList, nn.ParameterDict, nn.ParameterList, nn.Sequential
+
+Owner = tuple[nn.Module, str]
+"""A module, and the name under which it has a parameter or another module."""
+
+
+def find_tables(matrices: Sequence[Tensor]) -> dict[int, str | None]:
+    """Judge parameters that have a gradient. Return by `id` the name of each table, and None for each other one.
+
+    A table is the weight of embeddings alone, or a parameter of the user's own whose gradient is mostly rows of zeros.
+    A gradient without any other row tells nothing, and its parameter is left out.
+    """
+    names: dict[int, str | None] = {}
+    modules = _Modules()
+    for weight in matrices:
+        num_touched = _count_touched(weight)
+        if not num_touched:
+            continue
+        names[id(weight)] = None
+        is_mostly_zeros = num_touched < len(weight) / 2
+        if is_mostly_zeros or weight.numel() >= _WORTH_A_SEARCH:
+            owners = [module for module, _ in modules.owners_of(weight)]
+            is_embedding = any(isinstance(one, EMBEDDINGS) for one in owners)
+            is_in_layer = any(map(_is_other_layer, owners))
+            if is_embedding + is_mostly_zeros + (not is_in_layer) >= 2:
+                names[id(weight)] = modules.name_of(weight)
+    return names
+
+
+def _count_touched(weight: Tensor) -> int:
+    grad = weight.grad
+    assert grad is not None
+    if grad.is_sparse:
+        return 1  # Its layout says that it has few rows.
+    return int(torch.count_nonzero(torch.linalg.vector_norm(grad.detach(), 1, dim=1)))
+
+
+def _is_other_layer(module: nn.Module) -> bool:
+    """Tell whether it is a layer such as `Linear`, in whose gradient dead units leave rows of zeros too."""
+    kinds = [kind for kind in type(module).__mro__ if kind.__module__.startswith("torch.nn.modules.")]
+    return kinds[0] not in (*_CONTAINERS, *EMBEDDINGS)
+
+
+class _Modules:
+    """All modules of the process. The search for them takes some tens of milliseconds, so it waits until it must."""
+
+    @functools.cached_property
+    def _owners(self) -> dict[int, list[Owner]]:
+        owners: dict[int, list[Owner]] = {}
+        for module in _all_modules():
+            for name, member in _compat.own_members(module):
+                owners.setdefault(id(member), []).append((module, name))
+        return owners
+
+    def owners_of(self, member: object) -> list[Owner]:
+        return self._owners.get(id(member), [])
+
+    def name_of(self, weight: Tensor) -> str:
+        """Return the path to a parameter from an outermost module."""
+        path: dict[int, str] = {}
+        member: object = weight
+        while owners := [owner for owner in self.owners_of(member) if id(owner[0]) not in path]:
+            member, name = min(owners, key=lambda owner: owner[1])
+            path[id(member)] = name
+        return ".".join(reversed(path.values()))
+
+
+def _all_modules() -> list[nn.Module]:
+    # No Python code runs while all objects are listed. Otherwise a thread that is building a tuple could fail.
+    objects, same = itertools.tee(itertools.chain.from_iterable(map(gc.get_objects, [None])))
+    return list(itertools.compress(objects, map(nn.Module.__subclasscheck__, map(type, same))))

@@ -1,0 +1,146 @@
+"""`enable` and `disable`. A program that has no large parameter loads nothing beyond this file."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import logging
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
+from typing import TYPE_CHECKING
+
+import torch
+from torch.optim import Optimizer
+from torch.optim.adagrad import Adagrad
+from torch.optim.adam import Adam
+from torch.optim.adamw import AdamW
+from torch.optim.sgd import SGD
+from torch.optim.sparse_adam import SparseAdam
+
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.torch.automatic.closing import report_at_exit
+from gradquorum.torch.patches import Function, Patches
+from gradquorum.torch.report import ledger
+
+if TYPE_CHECKING:
+    from gradquorum.torch.automatic.takeover import Takeover
+    from gradquorum.torch.steps.stepper import AbstractStepper
+
+LARGE = 1 << 15
+"""An optimizer without a table of so many numbers runs PyTorch's own code, and keeps its bits."""
+
+_logger = logging.getLogger("gradquorum")
+
+
+class _Switch:
+    """Stands inside PyTorch's steps, within their hooks, and passes on those with large parameters."""
+
+    def __init__(self) -> None:
+        self.defers: bool | None = None
+        """The argument of `enable`, or None while it is off."""
+        self._patches = Patches()
+        self._takeover: Takeover | None = None
+
+    def set(self, defers: bool | None) -> None:
+        if defers is self.defers:
+            return
+        self._patches.close()
+        self._takeover = None
+        self.defers = defers
+        ledger.is_enabled = defers is not None
+        if defers is None:
+            return
+        for kind in Adam, AdamW, Adagrad, SGD, SparseAdam:
+            original = inspect.unwrap(kind.step)
+            if kind is AdamW and original is inspect.unwrap(Adam.step):  # It inherits the step since PyTorch 2.7.
+                continue
+            is_pytorchs = original.__module__ == kind.__module__
+            if not (is_pytorchs and self._patches.wrap_inside(kind.step, functools.partial(self._step, kind))):
+                _logger.warning("torch.optim.%s keeps its speed, because its step has been replaced", kind.__name__)
+
+    def _step(
+        self,
+        kind: type[Optimizer],
+        original: Function,
+        optimizer: Optimizer,
+        closure: Callable[[], object] | None = None,
+    ) -> object:
+        if not torch.compiler.is_compiling():
+            ledger.has_stepped = True
+            if _has_large_parameter(optimizer) and (takeover := self._load()):
+                return takeover.step(kind, original, optimizer, closure)
+        return original(optimizer, closure)
+
+    def find_tables(self, stepper: AbstractStepper) -> None:
+        """Sparsify the tables of one of our own optimizers, if the switch is on."""
+        if self.defers is not None:
+            ledger.has_stepped = True
+            if _has_large_parameter(stepper.optimizer) and (takeover := self._load()):
+                takeover.take_tables(stepper)
+
+    def _load(self) -> Takeover | None:
+        if self._takeover is None:
+            try:
+                from gradquorum.torch.automatic.takeover import Takeover
+
+                self._takeover = Takeover(self._patches, LARGE, defers=bool(self.defers))
+            except Exception as error:
+                _logger.warning("gradquorum could not be switched on, and the program runs without it: %s", error)
+                self.set(None)
+        return self._takeover
+
+
+def _has_large_parameter(optimizer: Optimizer) -> bool:
+    for group in optimizer.param_groups:
+        for one in group["params"]:
+            if not torch.nn.parameter.is_lazy(one) and one.numel() >= LARGE and one.is_cpu:
+                return True
+    return False
+
+
+_switch = _Switch()
+find_tables_if_enabled = _switch.find_tables
+
+
+def enable(*, defer: bool = True, quiet: bool = False) -> AbstractContextManager[object]:
+    """Let PyTorch's own optimizers step large embedding tables at the cost of the touched rows, in this process.
+
+    This covers `Adam`, `AdamW`, `Adagrad`, `SGD` and `SparseAdam` of `torch.optim`, whoever has made them and when.
+    Tables are found at their first step. The results stay the same up to rounding, and an optimizer without a large
+    table keeps its bits. `explain` says what has happened. Calling this again does no harm.
+
+    Args:
+        defer: False keeps all rows up to date, for code that reads a table's memory behind PyTorch's back.
+        quiet: True leaves out the report at the end of the process.
+
+    Returns:
+        A context manager, which may be ignored. At the end of its block, things are as before the call.
+
+    Raises:
+        InvalidArgumentError: an argument is invalid. Nothing has changed.
+
+    Example:
+        >>> import torch, gradquorum.torch
+        >>> table = torch.nn.Embedding(100_000, 8)
+        >>> optimizer = torch.optim.Adam(table.parameters())
+        >>> with gradquorum.torch.enable(quiet=True):
+        ...     table(torch.tensor([7, 1])).sum().backward()
+        ...     optimizer.step()
+    """
+    for name, value in ("defer", defer), ("quiet", quiet):
+        if not isinstance(value, bool):
+            raise InvalidArgumentError(f"{name}: expected True or False, got {value!r}")
+    block = ExitStack()
+    block.callback(_switch.set, _switch.defers)
+    _switch.set(defer)
+    if not quiet:
+        report_at_exit()
+    return block
+
+
+def disable() -> None:
+    """Undo `enable`: its tables become plain parameters with current rows, and PyTorch is as it was.
+
+    Optimizers go on, and the tables of `sparsify` stay sparsified. Calling this again does no harm.
+    """
+    _switch.set(None)

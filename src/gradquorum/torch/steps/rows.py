@@ -1,0 +1,182 @@
+"""The steps that move only the rows of their gradient."""
+
+from __future__ import annotations
+
+import math
+from abc import abstractmethod
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim.adam import adam as adam_step
+
+from gradquorum.core.engine.row_updates import RowUpdate
+from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.tables import optimizers
+from gradquorum.torch.steps.arrays import FusedStep, KeyedStep, is_covered
+from gradquorum.torch.steps.stepper import AbstractStepper, Action, Group
+from gradquorum.torch.weights.keyed import OPTIMIZERS, KeyedWeight
+
+
+class AbstractRowStepper(AbstractStepper):
+    """Steps plain, sparsified and keyed tables by a row optimizer's kernel."""
+
+    @abstractmethod
+    def _begin_step(self, group: Group, parameter: Tensor) -> RowUpdate:
+        """Make a parameter's state if it has none, count the step in it, and return the step for the kernels."""
+
+    def _skips_zero_rows(self, group: Group) -> bool:
+        """Tell whether a dense gradient's rows of zeros change nothing, so that a step may leave them out."""
+        return not group["weight_decay"] and group.get("eps", 1) > 0
+
+    def _prepare_parameter(self, group: Group, parameter: Tensor, covers_options: bool) -> Action | None:
+        self._check_state(parameter)
+        step: FusedStep | KeyedStep
+        if type(parameter) is KeyedWeight:
+            step = self._prepare_keyed(group, parameter)
+        elif covers_options and is_covered(parameter, self._state_of(parameter)):
+            step = FusedStep.of(parameter, negate=group.get("maximize", False), as_rows=self._skips_zero_rows(group))
+        else:
+            return None
+        return lambda: step.run(self._begin_step(group, parameter), self._state_of(parameter))
+
+    def _prepare_keyed(self, group: Group, parameter: KeyedWeight) -> KeyedStep:
+        for name in self.uncovered_options:
+            if group.get(name):
+                raise InvalidArgumentError(
+                    f"step: expected no {name} for a keyed table, got {group[name]!r}; gradquorum.torch.optim leaves "
+                    "that option to PyTorch, so give the table a parameter group without it. Nothing has changed"
+                )
+        OPTIMIZERS.add(self.optimizer)
+        parameter.own.attach_optimizer_state(
+            self.state[parameter] if self.rule.state_names else {}, self._row_optimizer()
+        )
+        return KeyedStep.of(parameter, negate=group.get("maximize", False))
+
+    def _row_optimizer(self) -> optimizers.RowOptimizer:
+        """Return one that gives a new row the state that it begins with."""
+        return self.rule()
+
+
+class SGDStepper(AbstractRowStepper):
+    """The step of `SGD`."""
+
+    rule = optimizers.SGD
+    uncovered_options = ("momentum", "weight_decay", "differentiable", "fused")
+
+    def _begin_step(self, group: Group, parameter: Any) -> RowUpdate:
+        return RowUpdate("sgd", float(group["lr"]))
+
+
+class AdagradStepper(AbstractRowStepper):
+    """The step of `Adagrad`."""
+
+    rule = optimizers.Adagrad
+    uncovered_options = ("weight_decay", "differentiable", "fused")
+
+    def _row_optimizer(self) -> optimizers.RowOptimizer:
+        return optimizers.Adagrad(initial_accumulator_value=self.optimizer.defaults["initial_accumulator_value"])
+
+    def _begin_step(self, group: Group, parameter: Any) -> RowUpdate:
+        state = self.state[parameter]
+        if not state:  # its group was added later
+            state.update(
+                step=torch.tensor(0.0),
+                sum=torch.full_like(parameter, self.optimizer.defaults["initial_accumulator_value"]),
+            )
+        state["step"] += 1
+        lr = float(group["lr"]) / (1 + (float(state["step"]) - 1) * group["lr_decay"])
+        return RowUpdate("adagrad", lr, group["eps"])
+
+
+class SparseAdamStepper(AbstractRowStepper):
+    """The step of `SparseAdam`."""
+
+    rule = optimizers.SparseAdam
+
+    def _skips_zero_rows(self, group: Group) -> bool:
+        return False
+
+    def _made_state(self, parameter: Any) -> dict[str, Any]:
+        state: dict[str, Any] = self.state[parameter]
+        if not state:
+            state.update(step=0, **{name: torch.zeros_like(parameter) for name in self.rule.state_names})
+        return state
+
+    def _begin_step(self, group: Group, parameter: Any) -> RowUpdate:
+        state = self._made_state(parameter)
+        state["step"] += 1
+        settings = float(group["lr"]), group["betas"], group["eps"], group["weight_decay"]
+        return optimizers.adam_update(*settings, int(state["step"]), dense=not parameter.grad.is_sparse)
+
+    @torch.no_grad()
+    def _step_unfused(self, groups: Sequence[Group]) -> None:
+        for group in groups:
+            for parameter in group["params"]:
+                _decay(group, parameter)
+                if parameter.grad.is_sparse:
+                    super()._step_unfused([{**group, "params": [parameter]}])
+                else:
+                    self._step_dense(group, parameter)
+
+    def _step_dense(self, group: Group, parameter: Any) -> None:
+        state, (beta1, beta2) = self._made_state(parameter), group["betas"]
+        tensors = [parameter], [parameter.grad], [state["exp_avg"]], [state["exp_avg_sq"]]
+        settings = {name: group[name] for name in ("lr", "eps", "maximize")}
+        count = [torch.tensor(float(state["step"]))]
+        adam_step(*tensors, [], count, amsgrad=False, beta1=beta1, beta2=beta2, weight_decay=0, **settings)
+        state["step"] += 1
+
+
+class RowWiseAdagradStepper(AbstractRowStepper):
+    """The step of `RowWiseAdagrad`."""
+
+    rule = optimizers.RowWiseAdagrad
+
+    def _begin_step(self, group: Group, parameter: Any) -> RowUpdate:
+        state = self.state[parameter]
+        if not state:
+            state["sum"] = parameter.new_zeros(self.state_shape(parameter))
+        state["sum"] = state["sum"].to(wide_dtype(parameter))  # also one that was unpickled
+        lr = float(group["lr"])
+        return RowUpdate("rowwise_adagrad", lr, group["eps"], 1 - lr * group["weight_decay"])
+
+    @torch.no_grad()
+    def _step_unfused(self, groups: Sequence[Group]) -> None:
+        """Step by PyTorch's operations: it has no such optimizer."""
+        for parameter in (parameter for group in groups for parameter in group["params"]):
+            if parameter.is_complex() or (parameter.grad.is_sparse and parameter.grad.sparse_dim() != 1):
+                raise InvalidArgumentError(
+                    f"step: expected a real parameter whose gradient is dense or has whole rows, got {parameter.dtype} "
+                    f"with {parameter.grad.sparse_dim()} sparse dims; step it with Adagrad. Nothing has changed"
+                )
+        for group in groups:
+            for parameter in group["params"]:
+                update = self._begin_step(group, parameter)
+                _decay(group, parameter)
+                rows, grad = _touched(parameter.grad.to(wide_dtype(parameter)))
+                squares = grad.square().reshape(*grad.shape[:1], math.prod(grad.shape[1:])).mean(-1)
+                sums = self.state[parameter]["sum"][rows] + squares
+                self.state[parameter]["sum"][rows] = sums
+                rates = (update.lr if group["maximize"] else -update.lr) / (sums.sqrt() + update.eps)
+                parameter[rows] += (grad * rates.reshape(*rates.shape, *[1] * (grad.ndim - 1))).to(parameter.dtype)
+
+
+def wide_dtype(parameter: Any) -> Any:
+    """Return the dtype for sums of squares: small squares vanish in float16, and a sum stops growing in bfloat16."""
+    return torch.promote_types(parameter.dtype, torch.float32)
+
+
+def _touched(grad: Any) -> tuple[Any, Any]:
+    """Return the index of the distinct rows of a gradient, and their values."""
+    if not grad.is_sparse:
+        return ..., grad
+    grad = grad.coalesce()
+    return tuple(grad.indices()), grad.values()
+
+
+def _decay(group: Group, parameter: Any) -> None:
+    """Apply decoupled weight decay to the rows that a parameter's gradient touches."""
+    if group["weight_decay"]:
+        parameter[_touched(parameter.grad)[0]] *= 1 - float(group["lr"]) * group["weight_decay"]

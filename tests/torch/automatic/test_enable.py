@@ -1,0 +1,224 @@
+"""`enable`, `disable` and `explain`: what is found, what is left alone, and what the user is told."""
+
+import copy
+import gc
+import inspect
+import weakref
+
+import pytest
+
+import gradquorum as gq
+
+torch = pytest.importorskip("torch")
+nn, gqt = torch.nn, gq.torch
+
+ROWS = 1 << 16
+
+
+@pytest.fixture(autouse=True)
+def fresh():
+    torch.compiler.reset()
+    gqt.explain(clear=True)
+    yield
+    gqt.disable()
+
+
+def make(**options):
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Embedding(ROWS, 8, **options), nn.Linear(8, 1)).double()
+
+
+def loss_of(model, ids):
+    return model(ids).square().sum()
+
+
+def train(model, optimizer, num_steps=5, loss_of=loss_of, set_to_none=True):
+    for step in range(num_steps):
+        optimizer.zero_grad(set_to_none)
+        loss_of(model, torch.arange(4) + 2 * step).backward()
+        optimizer.step()
+
+
+def quick_steps():
+    return {table.name: table.num_quick_steps for table in gqt.explain(clear=True).tables}
+
+
+def check_same(program, **tolerances):
+    """Run a program without and with `enable`, and return the reports of its tables."""
+    expected = program()
+    gqt.explain(clear=True)
+    with gqt.enable(quiet=True):
+        torch.testing.assert_close(program(), expected, **tolerances)
+    return gqt.explain().tables
+
+
+@pytest.mark.filterwarnings("ignore:Sparse invariant")
+@pytest.mark.parametrize("set_to_none", [True, False])
+@pytest.mark.parametrize(
+    ("name", "sparse"),
+    [*((name, False) for name in ("Adam", "AdamW", "Adagrad", "SGD")), ("Adagrad", True), ("SparseAdam", True)],
+)
+def test_each_optimizer_gives_its_result_in_quick_steps(name, sparse, set_to_none):
+    def program():
+        table = make(sparse=sparse)[0]
+        optimizer = getattr(torch.optim, name)(table.parameters(), 0.1)
+        train(table, optimizer, set_to_none=set_to_none)
+        state = optimizer.state_dict()["state"]
+        assert {type(one) for one in state.get(0, {}).values()} <= {torch.Tensor, int}
+        return table.state_dict(), state
+
+    (table,) = check_same(program)
+    assert (table.name, table.shape, table.num_steps, table.num_quick_steps) == ("weight", (ROWS, 8), 5, 4 + sparse)
+    assert table.touched_share == 4 / ROWS and table.reason is None
+
+
+def test_it_reaches_a_subclass_with_a_scheduler_from_before_and_hooks_run_as_often():
+    class Mine(torch.optim.AdamW):
+        def step(self, closure=None):
+            return super().step(closure)
+
+    model, calls = make(), []
+    optimizer = Mine(model.parameters())
+    torch.optim.lr_scheduler.StepLR(optimizer, 1)
+    optimizer.register_step_post_hook(lambda *_: calls.append(1))
+    train(model, optimizer)
+    num_calls, attributes = len(calls), set(vars(optimizer))
+    gqt.enable(quiet=True)
+    train(model, optimizer)
+    assert (len(calls), set(vars(optimizer))) == (2 * num_calls, attributes)
+    assert optimizer.step(closure=lambda: 7) == 7 and quick_steps() == {"0.weight": 5}
+
+
+def test_disable_leaves_pytorch_and_the_model_as_they_were_however_often_both_are_called():
+    def look():
+        owners = nn.Module, torch.optim.Optimizer, torch.optim.Adam, nn.parallel.DistributedDataParallel
+        inside = inspect.getclosurevars(torch.optim.Adam.step.__wrapped__).nonlocals
+        return [dict(vars(owner)) for owner in owners], inside, torch.utils.swap_tensors
+
+    model = make()
+    optimizer = torch.optim.Adam(model.parameters())
+    before = look()
+    gqt.enable(quiet=True)
+    with gqt.enable(quiet=True):
+        pass
+    train(model, optimizer)
+    view = model[0].weight[:2]
+    assert quick_steps() == {"0.weight": 4} and look() != before
+    gqt.disable()
+    gqt.disable()
+    train(model, optimizer)
+    assert look() == before and type(model[0].weight) is nn.Parameter and quick_steps() == {}
+    assert torch.equal(view.detach(), model[0].weight[:2])
+    with pytest.raises(gq.InvalidArgumentError, match="defer: expected"):
+        gqt.enable(defer=None)
+
+
+def test_layers_with_dead_units_a_tied_softmax_and_small_tables_keep_their_bits():
+    def program():
+        torch.manual_seed(0)
+        dead = nn.Sequential(nn.Embedding(50, 8), nn.Linear(8, ROWS), nn.Threshold(2, 0))
+        tied = nn.Sequential(nn.Embedding(ROWS, 8), nn.Linear(8, ROWS))
+        tied[1].weight = tied[0].weight
+        for model in dead, tied:
+            train(model, torch.optim.Adam(model.parameters()))
+        return dead.state_dict(), tied.state_dict()
+
+    assert check_same(program, rtol=0, atol=0) == ()
+    assert "no optimizer had a large embedding table" in str(gqt.explain())
+
+
+def test_bare_unfrozen_and_replaced_tables_are_found():
+    gqt.enable(quiet=True)
+    model, bare = make(), nn.Parameter(torch.ones(ROWS, 8))
+    optimizer = torch.optim.Adam([*model.requires_grad_(False).parameters(), bare])
+    train(bare.__getitem__, optimizer)
+    assert quick_steps() == {"parameter 3": 4}
+    train(model.requires_grad_(), optimizer)
+    assert quick_steps() == {"0.weight": 4}
+    model[0].weight = optimizer.param_groups[0]["params"][0] = nn.Parameter(model[0].weight.data.repeat(2, 1))
+    train(model, optimizer)
+    assert quick_steps() == {"0.weight": 4}
+
+
+def test_rows_wait_although_the_program_keeps_the_checkpoint_that_it_has_loaded():
+    def program():
+        model = make()
+        optimizer = torch.optim.Adam(model.parameters(), 0.1)
+        train(model, optimizer)
+        checkpoint = copy.deepcopy(optimizer.state_dict())
+        optimizer.load_state_dict(checkpoint)
+        train(model, optimizer)
+        return checkpoint["state"], model.state_dict()
+
+    assert check_same(program)[0].num_quick_steps >= 8
+
+
+def penalized(model, ids):
+    return loss_of(model, ids) + model[0].weight.square().sum()
+
+
+@pytest.mark.parametrize(
+    ("options", "loss", "reason"),
+    [
+        ({}, penalized, f"square at {__file__}:{penalized.__code__.co_firstlineno + 1}\nIf that is an L2 penalty"),
+        ({"weight_decay": 0.1}, loss_of, "it trains another model"),
+        ({"amsgrad": True}, loss_of, "amsgrad needs PyTorch's own Adam"),
+    ],
+)
+def test_report_gives_the_reason_and_the_log_stays_quiet(options, loss, reason, caplog):
+    def program():
+        model = make()
+        train(model, torch.optim.Adam(model.parameters(), **options), 8, loss)
+        return model.state_dict()
+
+    caplog.set_level("INFO", "gradquorum")
+    (table,) = check_same(program)
+    assert reason in table.reason and not table.num_quick_steps and not caplog.messages
+
+
+def test_without_defer_the_memory_is_always_current():
+    model = make()
+    with gqt.enable(defer=False, quiet=True):
+        train(model, torch.optim.Adam(model.parameters()))
+        assert torch.equal(model[0].weight.memory().clone(), model[0].weight)
+    assert "every step on all rows: defer=False" in str(gqt.explain())
+
+
+def test_report_keeps_no_table_alive_stays_short_and_prints_names_as_text():
+    gqt.enable(quiet=True)
+    tables = nn.ModuleDict({f"\x1b[2J{i}": nn.Embedding(ROWS, 8) for i in range(12)})
+    train(tables, torch.optim.SGD(tables.parameters()), 3, lambda all, ids: sum(loss_of(t, ids) for t in all.values()))
+    storage = weakref.ref(next(tables.parameters()).untyped_storage())
+    del tables
+    gc.collect()
+    lines = str(gqt.explain()).splitlines()
+    assert storage() is None and len(lines) == 12 and all(map(str.isprintable, lines))
+    assert lines[0] == "gradquorum: 12 tables, 3 steps" and "and 2 more, of which 2" in lines[-1]
+
+
+def test_beside_sparsify_our_classes_and_keyed_tables(caplog):
+    model, keyed = gqt.sparsify(make()), gqt.KeyedEmbedding(2)
+    with gqt.enable(quiet=True):
+        train(model, torch.optim.Adam(model.parameters()))
+        train(keyed, gqt.optim.Adagrad(keyed.parameters()))
+        train(model, gqt.optim.Adam(model.parameters(), amsgrad=True))
+    assert gqt.explain().tables[0].num_steps == 10 and quick_steps() == {"0.weight": 4}
+    train(model, gqt.optim.Adam(model.parameters()))
+    assert quick_steps() == {"0.weight": 4} and len(keyed) == 12 and not caplog.messages
+
+
+@pytest.mark.parametrize("optim", [torch.optim, gqt.optim], ids=["PyTorch's", "ours"])
+def test_in_a_pool_with_a_checkpoint(optim, tmp_path):
+    def program():
+        model = make()
+        optimizer = optim.Adam(model.parameters(), 0.1)
+        with gqt.WorkerPool(model, num_workers=1) as pool:
+            for _ in pool.backward(loss_of, torch.arange(24).view(6, 4)):
+                optimizer.step()
+            gqt.save_checkpoint(tmp_path, model, optimizer)
+        train(model, optimizer)
+        gqt.load_checkpoint(tmp_path, model, optimizer)
+        train(model, optimizer)
+        return model.state_dict()
+
+    assert check_same(program)[0].num_quick_steps == 5 + 4 + 4
