@@ -5,6 +5,7 @@ PYTHON ?= python3
 NEWEST_PYTHON ?=
 DEMO_ARGS ?=
 TUTORIAL_ARGS ?=
+COMPARE_ARGS ?=
 WORDNET ?= /usr/share/wordnet/data.noun
 BENCH_ARGS ?=
 FUZZ_SECONDS ?= 30
@@ -21,7 +22,7 @@ SHELL := /bin/sh
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
-.PHONY: help demo tutorial test test-core test-torch test-slow test-frameworks test-ray test-newest test-oldest test-dist test-all lint bench \
+.PHONY: help demo compare tutorial test test-core test-torch test-slow test-frameworks test-ray test-newest test-oldest test-dist test-all lint bench \
         soak soak-plain soak-frameworks soak-ray soak-released soak-sanitize sanitize sanitize-cpp sanitize-python fuzz guard \
         accept-instructions docs dist build-main build-all build-newest build-fuzzers build-sanitized build-dist clean FORCE
 
@@ -143,6 +144,11 @@ tutorial: $(WORDNET) $(ALL)/.group-tutorial ## train on WordNet's nouns in PyTor
 	$(ALL)/bin/python examples/wordnet.py build/wordnet.pt --data $(WORDNET) $(TUTORIAL_ARGS)
 	$(ALL)/bin/python examples/wordnet.py build/wordnet.pt --ask dog.02084071 animal.00015388 plant.00017222
 	@echo "make tutorial: it worked. docs/tutorial.md explains the program."
+
+compare: $(WORDNET) $(ALL)/.group-torch ## an ordinary PyTorch program without and with `gradquorum run`, about a minute
+	$(ALL)/bin/python examples/plain_wordnet.py --data $(WORDNET) $(COMPARE_ARGS)
+	$(ALL)/bin/gradquorum run examples/plain_wordnet.py --data $(WORDNET) $(COMPARE_ARGS)
+	@echo "make compare: it worked. docs/run.md explains the command."
 
 $(WORDNET):
 	@echo "make: $@ is missing. On Debian and Ubuntu: sudo apt-get install wordnet-base" >&2

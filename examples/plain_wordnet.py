@@ -1,0 +1,84 @@
+"""An ordinary PyTorch program with two embedding tables: it learns what each noun of WordNet is a kind of.
+
+`make compare` runs it twice, as docs/run.md explains. The data's licence is at the top of its file:
+WordNet 3.0 Copyright 2006 by Princeton University. All rights reserved.
+"""
+
+import argparse
+import functools
+import time
+from pathlib import Path
+
+import torch
+from torch import Tensor, nn
+
+WORDNET = Path("/usr/share/wordnet/data.noun")
+DIM, BATCH_SIZE, HELD_OUT = 32, 1024, 37_000
+
+
+def read_pairs(path: Path) -> Tensor:
+    """Pair each noun with all that it is a kind of: a dog is a canine, and so a mammal and an animal, too."""
+    parents = {}
+    for line in path.read_text(encoding="utf-8").splitlines():
+        if not line.startswith(" "):  # The licence is indented.
+            noun, *fields = line.partition("|")[0].split()
+            parents[noun] = [fields[i + 1] for i, field in enumerate(fields) if field in ("@", "@i")]
+    ids = {noun: i for i, noun in enumerate(parents)}
+
+    @functools.cache
+    def kinds_of(noun: str) -> set[int]:
+        return {kind for parent in parents[noun] for kind in (ids[parent], *kinds_of(parent))}
+
+    return torch.tensor([(ids[noun], kind) for noun in parents for kind in sorted(kinds_of(noun))])
+
+
+class Model(nn.Module):
+    """Gives a noun and a kind a score, which is positive if the noun seems to be of that kind."""
+
+    def __init__(self, num_nouns: int) -> None:
+        super().__init__()
+        self.nouns = nn.Embedding(num_nouns, DIM)
+        self.kinds = nn.Embedding(num_nouns, DIM)
+        for weight in self.parameters():
+            nn.init.uniform_(weight, -0.05, 0.05)
+
+    def forward(self, nouns: Tensor, kinds: Tensor) -> Tensor:
+        return (self.nouns(nouns) * self.kinds(kinds)).sum(-1)
+
+
+def margins(model: Model, pairs: Tensor) -> Tensor:
+    """Return by how much each pair scores higher than a random noun with the same kind."""
+    nouns, kinds = pairs.T
+    random_nouns = torch.randint(model.nouns.num_embeddings, nouns.shape)
+    true, random = model(torch.stack([nouns, random_nouns]), kinds)
+    return true - random
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--data", type=Path, default=WORDNET, help="WordNet's data.noun (default: %(default)s)")
+    parser.add_argument("--steps", type=int, default=1500, help="how many (default: %(default)s)")
+    args = parser.parse_args()
+    if not args.data.is_file():
+        parser.error(f"{args.data} is missing: run `apt-get install wordnet-base`, or give your data.noun as --data")
+
+    torch.manual_seed(0)
+    pairs = read_pairs(args.data)
+    pairs = pairs[torch.randperm(len(pairs))]
+    held_out, training = pairs[:HELD_OUT], pairs[HELD_OUT:]
+    model = Model(int(pairs.max()) + 1)
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
+
+    started = time.perf_counter()
+    for _ in range(args.steps):
+        batch = training[torch.randint(len(training), (BATCH_SIZE,))]
+        optimizer.zero_grad()
+        nn.functional.softplus(-margins(model, batch)).mean().backward()
+        optimizer.step()
+    with torch.no_grad():
+        share = (margins(model, held_out) > 0).float().mean()
+    print(f"trained in {time.perf_counter() - started:.1f} s; {share:.2%} of the held-out pairs beat a random noun")
+
+
+if __name__ == "__main__":
+    main()
