@@ -155,4 +155,4 @@ if not TYPE_CHECKING:  # else every misspelt name would be an Any
 
     def __getattr__(name: str) -> object:
         """Load a name when it is first used: `gradquorum run` must start without NumPy."""
-        return _lazy_names.load(__name__, _HOMES, name)
+        return _lazy_names.resolve(__name__, _HOMES, name)

@@ -285,7 +285,7 @@ def run_python(code, *options):
 def test_import_loads_no_framework_and_nothing_heavy():
     # What it costs in milliseconds is measured by the benchmarks.
     code = (
-        "import json, logging, sys, numpy; own = {*sys.modules}; import gradquorum; "
+        "import json, logging, sys, numpy; own = {*sys.modules}; from gradquorum import AccumulatorGroup, connect; "
         "print(json.dumps([*{*sys.modules} - own]))"
     )
     loaded = {name.split(".")[0] for name in json.loads(run_python(code))}
@@ -309,20 +309,20 @@ def test_import_loads_no_framework_and_nothing_heavy():
 
 
 def test_import_loads_no_code_for_statistics_reports_or_checkpoints():
-    loaded = run_python("import sys, gradquorum; print(*sys.modules)").split()
+    loaded = run_python("import sys; from gradquorum import AccumulatorGroup, connect; print(*sys.modules)").split()
     lazy = ("gradquorum.core.rounds.stats", "gradquorum.api.report", "gradquorum.core.checkpoint")
     assert [name for name in loaded if name.startswith(lazy)] == []
 
 
 def test_import_is_quiet_and_warns_of_nothing():
     done = subprocess.run(
-        [sys.executable, "-W", "error", "-c", "import gradquorum"], capture_output=True, text=True, timeout=60
+        [sys.executable, "-W", "error", "-c", "from gradquorum import *"], capture_output=True, text=True, timeout=60
     )
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
 
 def test_import_starts_no_thread():
-    assert run_python("import threading, gradquorum; print(threading.active_count())").strip() == "1"
+    assert run_python("import threading; from gradquorum import *; print(threading.active_count())").strip() == "1"
 
 
 def test_version_and_engine_name():

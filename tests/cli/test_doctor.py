@@ -7,6 +7,7 @@ import sys
 import cloudpickle
 import pytest
 
+from gradquorum.cli import main
 from gradquorum.core.engine import engine_name
 from tests.support import TIMEOUT
 
@@ -38,3 +39,16 @@ def test_command_whose_output_nobody_reads_to_its_end_ends_in_silence():
         process.stdout.close()
         assert process.wait(TIMEOUT) == 1
         assert process.stderr.read() == ""
+
+
+@pytest.mark.frameworks
+@pytest.mark.parametrize(
+    ("fault", "line"), [(None, "ok      this PyTorch passes"), ("why", "FAILED  RuntimeError: why")]
+)
+def test_doctor_says_whether_pytorch_passes_our_check(fault, line, monkeypatch, capsys):
+    self_check = pytest.importorskip("gradquorum.torch.weights.self_check")
+    monkeypatch.setattr("gradquorum.cli.doctor._EXTRAS", {"torch": ("torch", "gradquorum.torch")})
+    if fault:
+        monkeypatch.setattr(self_check, "find_fault", lambda: fault)
+    assert main(["doctor"]) == (1 if fault else 0)
+    assert f"run         {line}" in capsys.readouterr().out

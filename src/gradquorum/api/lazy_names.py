@@ -4,13 +4,27 @@ from __future__ import annotations
 
 import functools
 import importlib
+import os
 import sys
 from collections.abc import Iterable, Mapping
 
 from gradquorum.api.legacy_names import set_public_module
+from gradquorum.core.system.locks import new_rlock
+
+_loading = new_rlock()
+"""Held while a public name is loaded. Imports fail if one thread begins with a package and another with its module."""
 
 
-def load(package: str, homes: Mapping[str, str], name: str) -> object:
+def _after_fork() -> None:
+    global _loading
+    _loading = new_rlock()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork)
+
+
+def resolve(package: str, homes: Mapping[str, str], name: str) -> object:
     """Return a public name of a package, or one of its modules. This is the package's `__getattr__`.
 
     Args:
@@ -20,9 +34,8 @@ def load(package: str, homes: Mapping[str, str], name: str) -> object:
     """
     if name not in homes:
         return _load_module(package, name)
-    # Threads deadlock if one imports this package while another begins with a module in it.
-    importlib.import_module("gradquorum.core.engine")
-    found = getattr(importlib.import_module(homes[name], package), name)
+    with _loading:
+        found = getattr(importlib.import_module(homes[name], package), name)
     set_public_module(package, [found])
     setattr(sys.modules[package], name, found)
     return found

@@ -107,4 +107,4 @@ if not _typing.TYPE_CHECKING:  # else every misspelt name would pass
 
     def __getattr__(name: str) -> object:
         """Load a name when it is first used. `optim` alone takes a second, as it imports PyTorch's compiler."""
-        return _lazy_names.load(__name__, _HOMES, name)
+        return _lazy_names.resolve(__name__, _HOMES, name)

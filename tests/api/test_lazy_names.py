@@ -1,0 +1,48 @@
+"""Names are loaded when they are first used, and a program notices nothing of that."""
+
+import subprocess
+
+import pytest
+
+from tests.support import STRICT_PYTHON, TIMEOUT
+
+PACKAGES = ["gradquorum", pytest.param("gradquorum.torch", marks=pytest.mark.frameworks)]
+
+IN_THREADS = """
+import sys, threading
+from concurrent.futures import ThreadPoolExecutor
+
+sys.setswitchinterval(1e-6)
+assert set(dir(package)) >= set(package.__all__)
+barrier = threading.Barrier(len(package.__all__))
+with ThreadPoolExecutor(barrier.parties) as threads:
+    print(len([*threads.map(lambda name: (barrier.wait(), getattr(package, name)), package.__all__)]))
+"""
+
+
+def output_of(code):
+    done = subprocess.run([*STRICT_PYTHON, "-c", code], capture_output=True, text=True, timeout=TIMEOUT)
+    assert (done.returncode, done.stderr) == (0, "")
+    return done.stdout.split()
+
+
+def test_import_loads_no_numpy():
+    assert "numpy" not in output_of("import sys, gradquorum; print(*sys.modules)")
+
+
+def test_path_of_a_class_needs_no_import():
+    code = "import gradquorum as gq; print(gq.core.inputs.specs.SparseSpec is gq.SparseSpec, hasattr(gq.core, 'none'))"
+    assert output_of(code) == ["True", "False"]
+
+
+@pytest.mark.parametrize("package", PACKAGES)
+def test_threads_may_be_the_first_to_use_all_names_at_once(package):
+    names = pytest.importorskip(package).__all__
+    assert output_of(f"import {package} as package\n{IN_THREADS}") == [str(len(names))]
+
+
+@pytest.mark.frameworks
+def test_sparsify_loads_no_pool_server_or_compiler():
+    pytest.importorskip("torch")
+    loaded = output_of("import sys, gradquorum as gq; gq.torch.sparsify, gq.torch.nn.fuse.fuse; print(*sys.modules)")
+    assert not {"gradquorum.pool", "gradquorum.targets.process.server", "torch._dynamo"} & set(loaded)

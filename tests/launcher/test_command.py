@@ -1,0 +1,101 @@
+"""`gradquorum run` without PyTorch: bad input, the environment, and why nothing was sped up."""
+
+import os
+import shutil
+import sys
+import venv
+from pathlib import Path
+
+import pytest
+
+from gradquorum.launcher import command
+from tests.launcher.support import PYTHON, RUN, finish, outcome
+
+WITH_CHILD = "import subprocess, sys; subprocess.run([sys.executable, '-c', 'import torch'], check=True); import torch"
+
+
+def assert_says_once(done, words, status=0):
+    [line] = done.stderr.splitlines()
+    assert words in line
+    assert done.returncode == status
+    assert not os.listdir("temporary")
+
+
+@pytest.mark.parametrize(
+    ("words", "status", "message"),
+    [
+        ("", 2, "expected a script"),
+        ("--quiet -m", 2, "expected a script"),
+        ("--quite train.py", 2, "got '--quite'"),
+        ("missing.py", 2, "there is no script"),
+        ("missing", 127, "'missing' is neither a file nor a command"),
+        ("-m missing", 1, "No module named missing"),
+        ("temporary", 2, "folder without a __main__.py"),
+        ("train.ipynb", 2, "gradquorum run jupyter execute train.ipynb"),
+        ("train.sh", 2, "gradquorum run /missing/sh train.sh"),
+        pytest.param("./train.sh", 126, "#! line", marks=pytest.mark.skipif(os.name == "nt", reason="needs #!")),
+    ],
+)
+def test_bad_input_gets_one_line_and_a_failing_status(words, status, message):
+    Path("train.ipynb").write_text("{}")
+    Path("train.sh").write_text("#!/missing/sh")
+    Path("train.sh").chmod(0o755)
+    assert_says_once(finish(*RUN, *words.split()), message, status)
+
+
+def test_help_lists_the_command_and_its_options():
+    assert "run     Run a PyTorch program" in finish(*RUN[:-1], "--help").stdout
+    assert "--no-defer" in finish(*RUN, "--help").stdout
+
+
+def test_command_needs_neither_the_extra_nor_numpy():
+    for name in ("click", "rich", "numpy", "torch"):
+        Path(f"{name}.py").write_text("raise SystemExit('imported')")
+    assert outcome(finish(*RUN, "--quiet", "-c", "print(1)")) == (0, "1\n", "")
+
+
+@pytest.mark.parametrize("python", [[], [*PYTHON, "-B"]], ids=["become", "wait"])
+def test_program_that_only_looks_for_pytorch_is_told_so_once(python):
+    Path("torch.py").touch()
+    code = WITH_CHILD.replace("import torch", 'import importlib.util; importlib.util.find_spec("torch")')
+    assert_says_once(finish(*RUN, *python, "-c", code), "never imported PyTorch")
+
+
+def test_python_that_ignores_the_environment_is_told_so():
+    assert_says_once(finish(*RUN, *PYTHON, "-I", "-c", ""), "-I, -E and -S")
+
+
+def test_traceback_stays_the_last_word():
+    assert outcome(finish(*RUN, "-c", "1 / 0")) == outcome(finish(*PYTHON, "-c", "1 / 0"))
+
+
+def test_python_that_lacks_us_runs_and_is_named():
+    venv.create("other", symlinks=os.name != "nt")
+    python = shutil.which("python", path=Path("other", "Scripts" if os.name == "nt" else "bin").absolute())
+    Path("torch.py").touch()
+    done = finish(*RUN, python, "-c", WITH_CHILD, variables={"PYTHONPATH": None})
+    assert_says_once(done, f"another Python, {python};")
+
+
+def test_failure_to_switch_on_is_one_warning_and_the_program_runs():
+    Path("torch.py").write_text("print('ran')")
+    done = finish(*RUN, "-c", WITH_CHILD, variables={"PYTHONWARNINGS": "error"})
+    assert_says_once(done, "warning: the program runs without us (")
+    assert done.stdout == "ran\nran\n"
+
+
+@pytest.mark.parametrize(
+    ("setting", "users", "expected"),
+    [
+        ("always [madvise] never", {}, "1"),
+        ("always [madvise] never", {"THP_MEM_ALLOC_ENABLE": "0"}, "0"),
+        ("always madvise [never]", {}, None),
+        (None, {}, None),
+    ],
+)
+def test_huge_pages_are_asked_for_unless_the_user_has_chosen(setting, users, expected, monkeypatch):
+    if setting:
+        Path("enabled").write_text(setting)
+    monkeypatch.setattr(command, "_HUGE_PAGES_SETTING", "enabled")
+    monkeypatch.setattr(os, "environ", users)
+    assert command._environment([], "").get("THP_MEM_ALLOC_ENABLE") == expected

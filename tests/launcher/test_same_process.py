@@ -1,0 +1,148 @@
+"""A program sees the same process under the command as without it, and ends in the same way."""
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.launcher.support import PYTHON, RUN, finish, outcome
+from tests.support import TIMEOUT
+
+posix = pytest.mark.skipif(sys.platform == "win32", reason="needs the signals and commands of POSIX")
+both_ways = pytest.mark.parametrize("python", [PYTHON, ["env", *PYTHON]], ids=["become", "wait"])
+
+OUR_VARIABLES = {"PYTHONPATH", "THP_MEM_ALLOC_ENABLE", "GRADQUORUM_RUN", "GRADQUORUM_RUN_NOTES", "GRADQUORUM_RUN_PID"}
+OUR_MODULES = {"_gradquorum_startup", "__future__", "atexit"}
+ARGUMENTS = ["--quiet", "--help", "--", "-m", "", "two words", "*"]
+
+
+@pytest.fixture(autouse=True)
+def scripts(own_folders):
+    Path("package").mkdir()
+    for name in ("train.py", "train", "package/train.py", "package/__main__.py"):
+        shutil.copy(Path(__file__).with_name("self_portrait.py"), name)
+
+
+def portrait(*command, **options):
+    done = finish(*command, *ARGUMENTS, input="typed", **options)
+    assert done.returncode == 0, done.stderr
+    seen = json.loads(done.stdout)
+    seen["environment"] = {name: value for name, value in seen["environment"].items() if name not in OUR_VARIABLES}
+    seen["modules"] = set(seen["modules"]) - OUR_MODULES
+    return seen | {"errors": done.stderr}
+
+
+@pytest.mark.parametrize("words", ["train.py", "train", "package/train.py", "package", "-m package.train"])
+def test_script_sees_the_same(words):
+    assert portrait(*RUN, "--quiet", *words.split()) == portrait(*PYTHON, *words.split())
+
+
+@posix
+def test_installed_script_sees_the_same():
+    Path("train").write_text(f"#!{sys.executable}\n{Path('train').read_text()}")
+    Path("train").chmod(0o755)
+    variables = {"PATH": Path.cwd()}
+    assert portrait(*RUN, "--quiet", "train", variables=variables) == portrait("train", variables=variables)
+
+
+@posix
+def test_script_below_another_command_sees_only_another_parent():
+    with open(os.devnull) as file:
+        command, options = ["nohup", *PYTHON, "train.py"], {"pass_fds": [file.fileno()]}
+        ours, plain = portrait("nohup", *RUN, "--quiet", "env", *command[1:], **options), portrait(*command, **options)
+    assert [name for name in plain if ours[name] != plain[name]] == ["parent"]
+
+
+@pytest.mark.parametrize("locale", [None, "C.UTF-8"])
+def test_script_has_the_same_encodings(locale):
+    variables = {"LANG": None, "LC_ALL": None, "LC_CTYPE": locale}
+    plain = portrait(*PYTHON, "train.py", variables=variables)
+    assert portrait(*RUN, "--quiet", "train.py", variables=variables) == plain
+
+
+@pytest.mark.parametrize("ending", ["", "import missing"])
+def test_users_own_sitecustomize_runs_as_before(ending):
+    Path("package/sitecustomize.py").write_text(f"import sys; sys.setrecursionlimit(1234)\n{ending}")
+    variables = {"PYTHONPATH": Path("package").absolute()}
+    ours = portrait(*RUN, "--quiet", "train.py", variables=variables)
+    plain = portrait(*PYTHON, "train.py", variables=variables)
+    assert ours.pop("errors") == 2 * plain.pop("errors")  # The command is a Python, too.
+    assert ours == plain
+    assert 1234 in ours["python"]
+
+
+@pytest.mark.frameworks
+def test_script_with_pytorch_sees_only_a_few_more_modules():
+    pytest.importorskip("torch")
+    ours = portrait(*RUN, "--quiet", "train.py", variables={"IMPORTS": "torch"})
+    plain = portrait(*PYTHON, "train.py", variables={"IMPORTS": "torch"})
+    added = ours.pop("modules") - plain.pop("modules")
+    assert ours == plain
+    assert "gradquorum.torch.automatic.switch" in added
+    packages = {name.partition(".")[0] for name in added} - sys.stdlib_module_names
+    assert packages <= {"gradquorum", "numpy"}  # PyTorch has loaded NumPy, but not its types.
+    assert len(added) < 60, added
+
+
+@posix
+@both_ways
+@pytest.mark.parametrize("code", ["exit(3)", "1 / 0", "(", "raise KeyboardInterrupt", "os.kill(os.getpid(), 9)"])
+def test_program_ends_with_the_same_status_and_traceback(python, code):
+    Path("train.py").write_text(f"import os\n{code}")
+    assert outcome(finish(*RUN, "--quiet", *python, "train.py")) == outcome(finish(*python, "train.py"))
+
+
+@posix
+@both_ways
+@pytest.mark.parametrize("name", ["SIGINT", "SIGTERM", "SIGUSR1"])
+def test_signal_to_the_command_reaches_the_program(python, name):
+    number = signal.Signals[name]
+    Path("train.py").write_text(
+        f"import signal; signal.alarm({TIMEOUT:.0f}); signal.pthread_sigmask(signal.SIG_BLOCK, [{number}])\n"
+        f"print(flush=True); exit(signal.sigwait([{number}]))"
+    )
+    # A shell lets its background jobs ignore SIGINT.
+    default = f"import os, signal, sys; signal.signal({number}, signal.SIG_DFL); os.execv(sys.argv[1], sys.argv[1:])"
+    command = [*PYTHON, "-c", default, *RUN, *python, "train.py"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True) as process:
+        process.stdout.readline()
+        process.send_signal(number)
+        assert process.wait(TIMEOUT) == number
+
+
+def test_program_succeeds_although_nobody_reads_our_last_line():
+    with subprocess.Popen([*RUN, "-c", "input()"], stdin=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+        process.stderr.close()
+        process.stdin.write(b"\n")
+    assert process.returncode == 0
+
+
+@posix
+@both_ways
+def test_ctrl_c_in_a_terminal_arrives_once(python):
+    Path("train.py").write_text(
+        f"from signal import *; alarm({TIMEOUT:.0f}); pthread_sigmask(SIG_BLOCK, [SIGINT, SIGTERM])\n"
+        "print(); sigwait([SIGINT]); print(); exit(sigwait([SIGINT, SIGTERM]))"
+    )
+    log_in = (
+        "import os, signal, sys; signal.signal(2, signal.SIG_DFL); os.login_tty(0); os.execv(sys.argv[1], sys.argv[1:])"
+    )
+    keyboard, terminal = os.openpty()
+    with (
+        open(keyboard, "r+b", buffering=0) as user,
+        subprocess.Popen([*PYTHON, "-c", log_in, *RUN, *python, "train.py"], stdin=terminal) as process,
+    ):
+        os.close(terminal)
+        user.readline()
+        if python is not PYTHON:
+            process.send_signal(signal.SIGSTOP)  # Else the kernel might merge a second SIGINT with the first.
+        user.write(b"\x03")
+        user.readline()
+        process.send_signal(signal.SIGCONT)
+        process.terminate()
+        assert process.wait(TIMEOUT) == signal.SIGTERM

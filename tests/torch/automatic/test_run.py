@@ -1,0 +1,98 @@
+"""`gradquorum run` reaches each process that trains, and each of them reports once."""
+
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.launcher.support import PYTHON, RUN, finish, outcome
+from tests.manual import ROOT
+from tests.torch.automatic import children
+
+pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="the programs fork")
+
+IN_KERNEL = """
+import sys
+from jupyter_client import KernelManager
+
+manager = KernelManager(transport="ipc", ip="kernel", shutdown_wait_time=120)
+manager.start_kernel()
+try:
+    client = manager.client()
+    client.start_channels()
+    client.wait_for_ready(60)
+    assert client.execute_interactive(sys.argv[1], timeout=120)["content"]["status"] == "ok"
+    client.stop_channels()
+finally:
+    manager.shutdown_kernel()
+"""
+
+
+@pytest.fixture(autouse=True)
+def own_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("children.py").write_text(Path(children.__file__).read_text())
+
+
+def assert_reports(done, *ways):
+    assert done.returncode == 0, done.stderr
+    assert re.findall("gradquorum:.*", done.stderr) == ["gradquorum: 1 table, 20 steps"] * len(ways)
+    quick = re.findall(r"([\d,]+) x 16 +\d\d steps on the touched rows only", done.stderr)
+    assert sorted(quick) == sorted(f"{children.ROWS[way]:,}" for way in ways), done.stderr
+
+
+@pytest.mark.parametrize("ways", ["here fork spawn joblib", pytest.param("forkserver", marks=pytest.mark.soak)])
+def test_each_process_that_trains_reports_once(ways):
+    pytest.importorskip("joblib")
+    assert_reports(finish(*RUN, "children.py", *ways.split()), *ways.split())
+
+
+@pytest.mark.parametrize("num_workers", [1, pytest.param(2, marks=pytest.mark.soak)])
+def test_workers_of_torchrun_report(num_workers):
+    # They meet in a file, because PyTorch's store for TCP would listen on every interface.
+    meeting = ["--rdzv-backend=c10d", "--rdzv-conf=store_type=file", "--rdzv-endpoint=store", "--local-addr=127.0.0.1"]
+    torchrun = ["-m", "torch.distributed.run", f"--nproc-per-node={num_workers}", *meeting]
+    done = finish(*RUN, *torchrun, "children.py", "here", variables={"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": 1})
+    assert_reports(done, *["here"] * num_workers)
+
+
+def test_jupyter_kernel_reports_when_it_is_shut_down(tmp_path):
+    pytest.importorskip("ipykernel")
+    variables = {"IPYTHONDIR": tmp_path, "JUPYTER_DATA_DIR": tmp_path}
+    done = finish(*RUN, "-c", IN_KERNEL, "import children; children.train('here')", variables=variables)
+    assert_reports(done, "here")
+
+
+def test_processes_without_a_table_get_one_line_together():
+    [line] = finish(*RUN, "children.py", "small").stderr.splitlines()
+    assert "no optimizer had a large embedding table" in line
+
+
+def test_program_without_a_step_is_told_so():
+    [line] = finish(*RUN, "-c", "import torch.nn.functional").stderr.splitlines()
+    assert "no process has reported a step" in line
+
+
+def test_options_reach_a_program_that_imports_us_first():
+    code = (
+        "import gradquorum.torch as gqt, children; children.train('here'); [table] = gqt.explain().tables\n"
+        "print(table.num_steps, table.num_quick_steps); gqt.enable()"
+    )
+    assert outcome(finish(*RUN, "--quiet", "--no-defer", "-c", code)) == (0, "20 0\n", "")
+
+
+def test_enable_reports_without_the_command():
+    code = "import gradquorum.torch as gqt, children; gqt.enable(); gqt.enable(); children.main(['here', 'fork'])"
+    assert_reports(finish(*PYTHON, "-c", code), "here", "fork")
+
+
+@pytest.mark.skipif(not Path("/usr/share/wordnet/data.noun").exists(), reason="needs wordnet-base")
+@pytest.mark.parametrize(("num_steps", "least"), [(30, 45), pytest.param(1500, 75, marks=pytest.mark.soak)])
+def test_example_gives_the_same_result_under_the_command(num_steps, least):
+    example = ROOT / "examples" / "plain_wordnet.py"
+    assert "gradquorum" not in example.read_text()
+    plain, ours = (finish(*start, example, f"--steps={num_steps}") for start in (PYTHON, RUN))
+    expected, share = (float(re.search(r"([\d.]+)%", done.stdout)[1]) for done in (plain, ours))
+    assert least < share == pytest.approx(expected, abs=0.02)
+    assert ours.stderr.count("on the touched rows only") == 2
