@@ -123,13 +123,26 @@ def test_t1_file_of_transformers_loads_in_the_way_that_from_pretrained_advises(t
 
 
 def test_folder_from_before_the_tensors_of_a_subclass_were_saved_loads(tmp_path):
-    class Scaled(gq.torch.KeyedEmbedding):
+    class Scaled(gqt.KeyedEmbedding):
         def __init__(self):
             super().__init__(1)
             self.register_buffer("scale", torch.ones(1))
 
-    old, new = gq.torch.KeyedEmbedding(1), Scaled()
+    old, new = gqt.KeyedEmbedding(1), Scaled()
     old.assign([7], [[0.5]])
-    gq.torch.save_checkpoint(tmp_path, old)
-    gq.torch.load_checkpoint(tmp_path, new)
+    gqt.save_checkpoint(tmp_path, old)
+    gqt.load_checkpoint(tmp_path, new)
     assert new(torch.tensor(7)) == 0.5 and new.scale == 1
+
+
+def test_load_leaves_an_earlier_state_dict_of_the_optimizer_as_it_was(tmp_path):
+    table = torch.nn.Embedding(100_000, 4)
+    optimizer = torch.optim.Adam(table.parameters())
+    table(torch.tensor(0)).sum().backward()
+    optimizer.step()
+    gqt.save_checkpoint(tmp_path, table, optimizer)
+    optimizer.step()
+    kept = optimizer.state_dict()
+    gqt.load_checkpoint(tmp_path, table, optimizer)
+    means = [state["exp_avg"][0, 0].item() for state in (kept["state"][0], optimizer.state[table.weight])]
+    assert means == pytest.approx([0.19, 0.1])

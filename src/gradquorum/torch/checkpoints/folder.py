@@ -22,7 +22,7 @@ from gradquorum.tables.settings import check_folder
 from gradquorum.targets.ray.client.store import ShardStore
 from gradquorum.torch.checkpoints.backup import backed_up
 from gradquorum.torch.checkpoints.model import ModelState
-from gradquorum.torch.checkpoints.optimizers import OptimizerStates, innermost_of
+from gradquorum.torch.checkpoints.optimizers import OptimizerStates, innermost_of, spare_kept_states
 from gradquorum.torch.checkpoints.tables import LocalTable
 from gradquorum.torch.checkpoints.trees import Decoder, Encoder
 from gradquorum.torch.modules import Usage, check_model, survey
@@ -143,6 +143,7 @@ def _load(folder: str, model: nn.Module, optimizers: list[Optimizer]) -> object:
         stack.enter_context(_left_out(members))
         stack.enter_context(only_looking())
 
+        spare_kept_states(optimizers, members)
         decoder = Decoder(folder, manifest)
         model_state = ModelState(model, members)
         optimizer_states = OptimizerStates(model, optimizers, members)

@@ -10,10 +10,13 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.tables.checkpoint import SPLIT_BYTES
 from gradquorum.tables.optimizers import Adagrad, SparseAdam
+from gradquorum.torch import _compat
 from gradquorum.torch.checkpoints import custom
-from gradquorum.torch.checkpoints.trees import Decoder
+from gradquorum.torch.checkpoints.trees import Decoder, has_plain_values
 from gradquorum.torch.pool.ray.optimizers import state_rule
+from gradquorum.torch.weights.sparsified import settle
 
 StateDict = dict[str, Any]
 
@@ -31,6 +34,26 @@ def innermost_of(optimizer: Optimizer) -> Optimizer:
 def _inner_of(optimizer: Optimizer) -> Optimizer:
     """Return the optimizer that a wrapper steps, or else the optimizer itself."""
     return getattr(optimizer, "optimizer", optimizer)
+
+
+def spare_kept_states(optimizers: Sequence[Optimizer], members: Iterable[Tensor]) -> None:
+    """Give optimizers copies of the large tensors that the program has kept, because a load overwrites those."""
+    skipped = set(map(id, members))
+    for optimizer in _with_hooks(optimizers):
+        for parameter in list(optimizer.state):
+            state = optimizer.state[parameter]
+            if id(parameter) in skipped or type(state) is not dict:
+                continue
+            settle(state)
+            # Once the optimizer has new objects, the old ones are alive only if someone else has them.
+            large = {name: one.data for name, one in state.items() if _is_large(one)}
+            if large:
+                state = optimizer.state[parameter] = state | large
+                state.update({name: one.clone() for name, one in large.items() if _compat.num_users(one) > 1})
+
+
+def _is_large(value: object) -> bool:
+    return type(value) is Tensor and has_plain_values(value) and value.is_cpu and value.nbytes >= SPLIT_BYTES
 
 
 class OptimizerStates:

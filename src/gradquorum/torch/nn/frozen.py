@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from gradquorum.torch.nn.frozen_table import FrozenTable
-from gradquorum.torch.nn.keyed import AbstractKeyedEmbedding as AbstractFrozenEmbedding
 from gradquorum.torch.nn.keyed import KeyedEmbedding, KeyedEmbeddingBag
 
-__all__ = ["AbstractFrozenEmbedding", "FrozenEmbedding", "FrozenEmbeddingBag", "FrozenTable"]
+__all__ = ["FrozenEmbedding", "FrozenEmbeddingBag", "FrozenTable"]
 
 
 class FrozenEmbedding(KeyedEmbedding):

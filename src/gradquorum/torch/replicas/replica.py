@@ -16,7 +16,6 @@ from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch._compat import unguarded
 from gradquorum.torch.modules import EMBEDDINGS, check_model
 from gradquorum.torch.nn.embeddings import AbstractEmbedding
-from gradquorum.torch.nn.frozen import AbstractFrozenEmbedding
 from gradquorum.torch.replicas.copying import copy_with
 from gradquorum.torch.replicas.parameters import UNFREEZE_FIRST, find_tables, match_members
 from gradquorum.torch.weights.base import MemberWeight, lost_write
@@ -185,7 +184,7 @@ def _check_ids(ids: Any, weights: list[TableWeight], *, is_replica: bool) -> dic
     parts: dict[str, list[Any]] = {}
     for pair in ids.items() if isinstance(ids, Mapping) else ids:
         module, given = pair if isinstance(pair, tuple | list) and len(pair) == 2 else (pair, None)
-        is_embedding = isinstance(module, (AbstractEmbedding, AbstractFrozenEmbedding, *EMBEDDINGS))
+        is_embedding = isinstance(module, (AbstractEmbedding, *EMBEDDINGS))
         weight = own.get(id(module.weight)) if is_embedding else None
         if weight is None and is_embedding and not is_replica:
             continue
