@@ -57,7 +57,7 @@ def margins(model: Model, pairs: Tensor) -> Tensor:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--data", type=Path, default=WORDNET, help="WordNet's data.noun (default: %(default)s)")
-    parser.add_argument("--steps", type=int, default=1500, help="how many (default: %(default)s)")
+    parser.add_argument("--steps", type=int, default=800, help="how many (default: %(default)s)")
     args = parser.parse_args()
     if not args.data.is_file():
         parser.error(f"{args.data} is missing: run `apt-get install wordnet-base`, or give your data.noun as --data")

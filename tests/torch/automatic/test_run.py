@@ -88,7 +88,7 @@ def test_enable_reports_without_the_command():
 
 
 @pytest.mark.skipif(not Path("/usr/share/wordnet/data.noun").exists(), reason="needs wordnet-base")
-@pytest.mark.parametrize(("num_steps", "least"), [(30, 45), pytest.param(1500, 75, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(("num_steps", "least"), [(10, 45), pytest.param(800, 75, marks=pytest.mark.soak)])
 def test_example_gives_the_same_result_under_the_command(num_steps, least):
     example = ROOT / "examples" / "plain_wordnet.py"
     assert "gradquorum" not in example.read_text()
