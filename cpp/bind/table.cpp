@@ -1,6 +1,8 @@
+#include <nanobind/ndarray.h>
 #include <nanobind/stl/string_view.h>
 
 #include <atomic>
+#include <deque>
 #include <optional>
 
 #include "common.hpp"
@@ -127,6 +129,35 @@ nb::object sum_bags(nb::handle rows, nb::handle indices, nb::handle bag_bounds, 
   return array_on(std::move(out), table.type, false, shape);
 }
 
+nb::tuple merge_rows(nb::handle indices, nb::handle matrix, std::size_t num_threads) {
+  const ArrayIn ids = ids_arg(indices);
+  const std::size_t count = ids.dim(0);
+  nb::ndarray<nb::ro, nb::ndim<2>, nb::device::cpu> rows;
+  if (!is_plain_array(matrix) || !nb::try_cast(matrix, rows, false) ||
+      (rows.dtype() != nb::dtype<float>() && rows.dtype() != nb::dtype<double>()) ||
+      reinterpret_cast<std::uintptr_t>(rows.data()) % rows.itemsize() != 0)
+    throw nb::type_error("rows: expected an aligned matrix of float32 or float64");
+  if (rows.shape(0) != count) throw nb::value_error("rows: expected one for each id");
+  const std::size_t width = rows.shape(1);
+  const std::int64_t gap = count > 1 && width > 0 ? rows.stride(0) - static_cast<std::int64_t>(width) : 0;
+  if (gap < 0 || (count > 0 && width > 1 && rows.stride(1) != 1))
+    throw nb::value_error("rows: expected each to be contiguous, and to lie after the one before");
+  const gq::DType type = rows.itemsize() == sizeof(float) ? gq::DType::f32 : gq::DType::f64;
+  gq::IdGroups groups;
+  gq::Buffer sums;
+  {
+    const UnlockedFor unlocked(rows.nbytes());
+    groups = gq::group_ids(ints(ids), count);
+    sums = gq::sum_bags({type, rows.data(), count, width, groups.order.as<std::int64_t>(), nullptr, count,
+                         groups.bounds.as<std::int64_t>(), groups.size, static_cast<std::size_t>(gap)},
+                        num_threads);
+  }
+  Dims shape(groups.size);
+  shape.push_back(width);
+  return nb::make_tuple(array_on(std::move(groups.distinct), gq::DType::i64, false, groups.size),
+                        array_on(std::move(sums), type, false, shape));
+}
+
 /// An AdamTable of `dense_adam.py`, held for the call.
 class AdamTableIn {
  public:
@@ -206,17 +237,45 @@ void step_adam(nb::tuple numbers, nb::tuple arrays, nb::handle indices, nb::hand
   });
 }
 
-bool defer_adam(nb::tuple numbers, nb::tuple arrays, nb::handle last, nb::handle plans, nb::handle indices,
-                nb::handle gradient, std::size_t num_threads) {
-  const gq::AdamStep step = adam_step_of(numbers);
-  const AdamTableIn in(arrays);
-  BacklogIn missed(in.table, last, plans);
-  const ArrayIn ids = ids_arg(indices), values = in.gradient(gradient, ids.dim(0));
-  const bool done = in.run(ids.dim(0), [&](auto zero) {
-    const auto* const rows = static_cast<const decltype(zero)*>(values.data());
-    return gq::defer_adam(step, in.table, missed.backlog, ints(ids), rows, ids.dim(0), num_threads);
-  });
-  missed.commit();
+/// An item of a tuple, which must be a tuple of that size itself.
+nb::tuple tuple_at(const nb::tuple& items, std::size_t place, std::size_t size) {
+  const nb::object item = items[place];
+  if (!nb::isinstance<nb::tuple>(item) || nb::borrow<nb::tuple>(item).size() != size)
+    throw nb::type_error("tasks: expected a step, a table, a backlog, ids and values in each");
+  return nb::borrow<nb::tuple>(item);
+}
+
+/// A DeferTask of `dense_adam.py`, held for the call. It commits also if another task throws.
+struct DeferTaskIn {
+  explicit DeferTaskIn(const nb::tuple& task)
+      : step(adam_step_of(tuple_at(task, 0, 6))),
+        in(tuple_at(task, 1, 3)),
+        missed(in.table, tuple_at(task, 2, 2)[0], tuple_at(task, 2, 2)[1]),
+        ids(ids_arg(task[3])),
+        values(in.gradient(task[4], ids.dim(0))) {}
+  ~DeferTaskIn() { missed.commit(); }
+
+  const gq::AdamStep step;    ///< Its numbers.
+  const AdamTableIn in;       ///< Its table.
+  BacklogIn missed;           ///< Its backlog.
+  const ArrayIn ids, values;  ///< Its gradient.
+};
+
+nb::list defer_adams(nb::tuple given, std::size_t num_threads) {
+  std::deque<DeferTaskIn> held;
+  std::vector<gq::DeferTask> tasks;
+  std::size_t num_bytes = 0;
+  for (std::size_t i = 0; i < given.size(); ++i) {
+    DeferTaskIn& one = held.emplace_back(tuple_at(given, i, 5));
+    tasks.push_back({one.step, one.in.table, &one.missed.backlog, ints(one.ids), one.values.data(), one.ids.dim(0)});
+    num_bytes += one.values.num_bytes();
+  }
+  {
+    const UnlockedFor unlocked(num_bytes);
+    gq::defer_adam(tasks.data(), tasks.size(), num_threads);
+  }
+  nb::list done;
+  for (const gq::DeferTask& task : tasks) done.append(task.done);
   return done;
 }
 
@@ -295,10 +354,12 @@ void bind_table(nb::module_& m) {
         "Return the distinct ids, the place of each id among them, the order that sorts the ids, and the bounds of its runs.");
   m.def("sum_bags", &sum_bags, nb::arg("table"), nb::arg("indices"), nb::arg("bounds"), nb::arg("weights").none(),
         nb::arg("num_threads"), "Return for each bag the sum of the rows of its ids.");
+  m.def("merge_rows", &merge_rows, nb::arg("indices"), nb::arg("rows"), nb::arg("num_threads"),
+        "Return the distinct ids, and the sum of each one's rows.");
   m.def("step_adam", &step_adam, nb::arg("step"), nb::arg("table"), nb::arg("indices").none(), nb::arg("values"),
         nb::arg("num_threads"), "Step all rows by dense Adam, in place.");
-  m.def("defer_adam", &defer_adam, nb::arg("step"), nb::arg("table"), nb::arg("last"), nb::arg("plans"), nb::arg("indices"),
-        nb::arg("values"), nb::arg("num_threads"), "Step the rows of the ids and let the others wait, or return False.");
+  m.def("defer_adams", &defer_adams, nb::arg("tasks"), nb::arg("num_threads"),
+        "For each table, step the rows of the ids and let the others wait. Return for each whether that was done.");
   m.def("catch_up", &catch_up, nb::arg("table"), nb::arg("last"), nb::arg("plans"), nb::arg("num_threads"),
         "Bring all rows up to date.");
   m.def("catch_up_some", &catch_up_some, nb::arg("table"), nb::arg("last"), nb::arg("plans"), nb::arg("indices"),

@@ -155,11 +155,16 @@ def group_ids(indices: object) -> tuple:
 def sum_bags(table: object, indices: object, bounds: object, weights: object | None, num_threads: int) -> object:
     """Return for each bag the sum of the rows of its ids."""
 
+def merge_rows(indices: object, rows: object, num_threads: int) -> tuple:
+    """Return the distinct ids, and the sum of each one's rows."""
+
 def step_adam(step: tuple, table: tuple, indices: object | None, values: object, num_threads: int) -> None:
     """Step all rows by dense Adam, in place."""
 
-def defer_adam(step: tuple, table: tuple, last: object, plans: object, indices: object, values: object, num_threads: int) -> bool:
-    """Step the rows of the ids and let the others wait, or return False."""
+def defer_adams(tasks: tuple, num_threads: int) -> list:
+    """
+    For each table, step the rows of the ids and let the others wait. Return for each whether that was done.
+    """
 
 def catch_up(table: tuple, last: object, plans: object, num_threads: int) -> None:
     """Bring all rows up to date."""

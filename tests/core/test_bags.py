@@ -49,3 +49,12 @@ def test_native_kernels_give_the_bits_of_the_reference_on_any_threads(width, dty
         assert {native.sum_bags(table, ids, bounds, weights, n).tobytes() for n in (IDLE_THREADS, 1, 3)} == {expected}
     for factor in 1, 4099, 0x61C8864680B583EB:  # dense, sparse, and hashes
         np.testing.assert_equal(native.group_ids(ids * factor), reference.group_ids(ids * factor))
+
+
+@pytest.mark.parametrize("view", [np.s_[:], np.s_[:, 3:22], np.s_[:, 5:6], np.s_[::-1], np.s_[:, ::2], np.s_[:0]])
+def test_rows_with_any_strides_are_merged(engine, view):
+    rows = np.arange(3000 * 40.0).reshape(3000, 40)[view]
+    ids = np.arange(len(rows)) % 7 * -3
+    distinct, sums = get_engine(engine).merge_rows(ids, rows, 2)
+    assert distinct.tolist() == sorted(set(ids))
+    assert sums.tolist() == [rows[ids == one].sum(0).tolist() for one in distinct]

@@ -70,3 +70,17 @@ def test_bad_ids_are_refused_and_nothing_changes(engine, ids, error):
         get_engine(engine).defer_adam(STEP, table, backlog, *gradient, 1)
     np.testing.assert_array_equal(table, new_table((4, 2), "float64"))
     assert not backlog.last.any()
+
+
+@pytest.mark.parametrize("num_threads", [1, 2, 8])
+def test_tables_that_step_in_one_call_get_the_bits_of_one_call_each(num_threads):
+    def tasks():
+        for capacity, dtype in enumerate(["float32", "float64"] * 3):
+            table = new_table((900, 1 + 20 * capacity), dtype)
+            yield STEP, table, Backlog.empty(table.weight, capacity), np.arange(450), table.weight[450:].copy()
+
+    together, alone = list(tasks()), list(tasks())
+    for count in range(3):
+        done = get_engine().defer_adams(together, num_threads)
+        assert done == [get_engine("reference").defer_adam(*task, 1) for task in alone] == [n > count for n in range(6)]
+    np.testing.assert_equal(together, alone)

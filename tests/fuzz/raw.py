@@ -291,6 +291,11 @@ def bags(fuzz, rng):
     check(error is None and all(map(np.array_equal, got, REFERENCE.group_ids(ids))), "group_ids", got, error)
     fuzz.inside(_native.group_ids, *spoil(rng, [ids]))
 
+    arguments = [ids, numbers(rng, np.dtype(dtype), (count, 40)).copy()[:, rng.integers(40) :], 2]
+    got, error = fuzz.inside(_native.merge_rows, *arguments)
+    check(error is None and same_bits(got[1], REFERENCE.merge_rows(*arguments)[1]), "merge_rows", got, error)
+    fuzz.inside(_native.merge_rows, *spoil(rng, arguments))
+
 
 def dense_adam(fuzz, rng):
     """Steps with waiting rows on any numbers, then calls with spoilt arguments and a damaged backlog."""
@@ -302,8 +307,8 @@ def dense_adam(fuzz, rng):
         step = AdamStep(rng.random(), pick(rng, [1e-8, 1.1e-8, 0.0]), rng.random(), pick(rng, [0.999, 0.5]), 0.99)
         ids = np.flatnonzero(rng.random(shape[0]) < 0.3)
         values = numbers(rng, dtype, (len(ids), shape[1]))
-        done, error = fuzz.inside(_native.defer_adam, step, got, *ours, ids, values, 2)
-        check(error is None and done == REFERENCE.defer_adam(step, want, theirs, ids, values, 1), "defer_adam", error)
+        done, error = fuzz.inside(_native.defer_adams, ((step, got, ours, ids, values),), 2)
+        check(error is None and done == [REFERENCE.defer_adam(step, want, theirs, ids, values, 1)], "defer_adam", error)
     fuzz.inside(_native.catch_up, got, *ours, 2)
     REFERENCE.catch_up(want, theirs, 1)
     check(all(map(same_bits, got, want)), "catch_up: got, want", got, want)
@@ -311,6 +316,6 @@ def dense_adam(fuzz, rng):
     ours.last[:] = rng.integers(-2, 6, len(ours.last))
     fuzz.inside(on_table, _native.catch_up_some, got, *ours, *spoil(rng, [ids]))
     fuzz.inside(on_table, _native.current_rows, *spoil(rng, [got, *ours, ids, 2]))
-    fuzz.inside(on_table, _native.defer_adam, step, got, *ours, *spoil(rng, [ids, values, 2]))
+    fuzz.inside(on_table, _native.defer_adams, (tuple(spoil(rng, [step, got, ours, ids, values])),), 2)
     fuzz.inside(on_table, _native.step_adam, *spoil(rng, [step, got, ids, values, 2]))
     fuzz.inside(_native.catch_up, got, *ours, 2)

@@ -110,6 +110,33 @@ bool defer_adam(const AdamStep& step, const Table& table, Backlog& backlog, cons
   return true;
 }
 
+/// The arguments of defer_adam for one table, and its result.
+struct DeferTask {
+  AdamStep step;            ///< Tables may have different ones.
+  Table table;              ///< No other task has it.
+  Backlog* backlog;         ///< Of that table.
+  const std::int64_t* ids;  ///< [count].
+  const void* values;       ///< [count, width].
+  std::size_t count;        ///< Number of ids.
+  bool done = false;        ///< What defer_adam has returned.
+};
+
+/// Does defer_adam for several tables. After an exception, each has made its step wholly or not at all.
+inline void defer_adam(DeferTask* tasks, std::size_t num_tasks, std::size_t num_threads) {
+  // With enough tables each thread takes whole ones, so that their plans are extended side by side too.
+  const bool by_table = num_tasks >= 2 * num_threads;
+  const std::uint64_t callers = FloatModes::current();
+  ThreadPool::run(by_table ? num_threads : 1, num_tasks, [&](std::size_t i) {
+    const FloatModes modes(callers);
+    DeferTask& task = tasks[i];
+    const auto defer = [&](const auto* values) {
+      return defer_adam(task.step, task.table, *task.backlog, task.ids, values, task.count, by_table ? 1 : num_threads);
+    };
+    task.done = task.table.type == DType::f32 ? defer(static_cast<const float*>(task.values))
+                                              : defer(static_cast<const double*>(task.values));
+  });
+}
+
 /// Brings all rows up to date, which empties the backlog.
 template <class T>
 void catch_up(const Table& table, Backlog& backlog, std::size_t num_threads) {

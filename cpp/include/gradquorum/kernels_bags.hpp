@@ -8,7 +8,8 @@ namespace GRADQUORUM_ISA {
 template <class T, bool Weighted, int K>
 GRADQUORUM_FN void sum_bag_part(const BagsTask& task, std::size_t first, std::size_t end, std::size_t at, T* out) {
   const T* const rows = static_cast<const T*>(task.rows);
-  const auto row = [&](std::size_t i) { return rows + static_cast<std::size_t>(task.ids[i]) * task.width; };
+  const std::size_t stride = task.width + task.gap;
+  const auto row = [&](std::size_t i) { return rows + static_cast<std::size_t>(task.ids[i]) * stride; };
   const std::size_t ahead = 2 * rows_ahead(task.width * sizeof(T));
   Pack<T, K> sums{};
   for (std::size_t i = first; i < end; ++i) {
@@ -23,7 +24,7 @@ GRADQUORUM_FN void sum_bag_part(const BagsTask& task, std::size_t first, std::si
 template <class T, bool Weighted>
 GRADQUORUM_TARGET void sum_bags(const BagsTask task, std::size_t begin, std::size_t end, T* out) {
   constexpr std::size_t n = lanes<T>;
-  const std::size_t width = task.width;
+  const std::size_t width = task.width, stride = width + task.gap;
   for (std::size_t bag = begin; bag < end; ++bag) {
     const auto first = static_cast<std::size_t>(task.bounds[bag]), last = static_cast<std::size_t>(task.bounds[bag + 1]);
     T* const sums = out + bag * width;
@@ -34,7 +35,7 @@ GRADQUORUM_TARGET void sum_bags(const BagsTask task, std::size_t begin, std::siz
     for (; at < width; ++at) {
       T sum = 0;
       for (std::size_t i = first; i < last; ++i) {
-        const T value = static_cast<const T*>(task.rows)[static_cast<std::size_t>(task.ids[i]) * width + at];
+        const T value = static_cast<const T*>(task.rows)[static_cast<std::size_t>(task.ids[i]) * stride + at];
         sum += Weighted ? value * static_cast<const T*>(task.weights)[i] : value;
       }
       sums[at] = sum;

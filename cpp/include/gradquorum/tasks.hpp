@@ -142,6 +142,7 @@ struct BagsTask {
   std::size_t num_ids = 0;               ///< Number of ids.
   const std::int64_t* bounds = nullptr;  ///< [num_bags + 1]: where each bag begins among the ids, and the last one ends.
   std::size_t num_bags = 0;              ///< Number of bags.
+  std::size_t gap = 0;                   ///< Elements between two rows, if they are columns of a wider matrix.
 };
 
 /// How many rows of a table are asked for ahead of their use: about as many cache lines as a core has on their way.

@@ -89,5 +89,5 @@ def coalesced(grad: Any) -> Any:
 
 def merged(ids: NDArray[np.int64], rows: torch.Tensor) -> tuple[NDArray[np.int64], torch.Tensor]:
     """Return the distinct ids in ascending order, and the sum of each one's rows in new memory."""
-    groups = get_engine().group_ids(ids)
-    return groups.distinct, torch.from_numpy(Bags(groups.order, groups.bounds).sum(rows))
+    distinct, sums = get_engine().merge_rows(ids, rows.numpy(force=True), torch.get_num_threads())
+    return distinct, torch.from_numpy(sums)

@@ -65,6 +65,10 @@ class Backlog(NamedTuple):
         return int(self.last[-1])
 
 
+DeferTask = tuple[AdamStep, AdamTable, Backlog, NDArray[np.int64], Floats]
+"""The arguments of `defer`."""
+
+
 def step_rows(step: AdamStep, table: AdamTable, rows: NDArray[np.int64] | slice, gradient: Floats) -> None:
     """Step distinct rows that are up to date."""
     weight, mean, square = (array[rows] for array in table)

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, Floats
+from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, DeferTask, Floats
 from gradquorum.core.engine.records import ReducerSpec
 from gradquorum.core.engine.row_updates import RowUpdate
 
@@ -311,6 +311,13 @@ class AbstractEngine(ABC):
         """
 
     @abstractmethod
+    def merge_rows(self, ids: NDArray[np.int64], rows: Floats, num_threads: int) -> tuple[NDArray[np.int64], Floats]:
+        """Return the distinct ids in ascending order, and the sum of each one's rows, as `sum_bags` adds them.
+
+        `rows` is `[n, width]`, with any strides. Some columns of a wider matrix are read without a copy.
+        """
+
+    @abstractmethod
     def step_adam(
         self, step: AdamStep, table: AdamTable, ids: NDArray[np.int64] | None, values: Floats, num_threads: int
     ) -> None:
@@ -324,6 +331,9 @@ class AbstractEngine(ABC):
         """
 
     @abstractmethod
+    def defer_adams(self, tasks: Sequence[DeferTask], num_threads: int) -> list[bool]:
+        """Do `defer_adam` for several tables. After an error, each has made its step wholly or not at all."""
+
     def defer_adam(
         self,
         step: AdamStep,
@@ -338,6 +348,7 @@ class AbstractEngine(ABC):
         Returns:
             False if the backlog is full, or would be too inexact with this step. Then nothing has changed.
         """
+        return self.defer_adams([(step, table, backlog, ids, values)], num_threads)[0]
 
     @abstractmethod
     def catch_up(self, table: AdamTable, backlog: Backlog, num_threads: int) -> None:

@@ -22,7 +22,7 @@ from gradquorum._native import (
     coo_memory,
     coo_tensors,
     current_rows,
-    defer_adam,
+    defer_adams,
     draw_uniform,
     end_calls,
     end_openmp_team,
@@ -30,6 +30,7 @@ from gradquorum._native import (
     find_keys,
     gather_rows,
     group_ids,
+    merge_rows,
     split,
     step_adam,
     sum_bags,
@@ -37,7 +38,7 @@ from gradquorum._native import (
     update_rows,
 )
 from gradquorum.core.dtypes import is_bfloat16, real_dtype
-from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, Floats
+from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, DeferTask, Floats
 from gradquorum.core.engine.interface import (
     AbstractDenseReducer,
     AbstractEngine,
@@ -267,21 +268,18 @@ class NativeEngine(AbstractEngine):
     ) -> NDArray[Any]:
         return cast("NDArray[Any]", sum_bags(table, ids, bounds, weights, _num_threads(num_threads)))
 
+    def merge_rows(self, ids: NDArray[np.int64], rows: Floats, num_threads: int) -> tuple[NDArray[np.int64], Floats]:
+        if rows.strides[1] != rows.itemsize or rows.strides[0] < rows.shape[1] * rows.itemsize:
+            rows = rows.copy()
+        return merge_rows(ids, rows, num_threads)
+
     def step_adam(
         self, step: AdamStep, table: AdamTable, ids: NDArray[np.int64] | None, values: Floats, num_threads: int
     ) -> None:
         step_adam(step, table, ids, values, num_threads)
 
-    def defer_adam(
-        self,
-        step: AdamStep,
-        table: AdamTable,
-        backlog: Backlog,
-        ids: NDArray[np.int64],
-        values: Floats,
-        num_threads: int,
-    ) -> bool:
-        return defer_adam(step, table, *backlog, ids, values, num_threads)
+    def defer_adams(self, tasks: Sequence[DeferTask], num_threads: int) -> list[bool]:
+        return defer_adams(tuple(tasks), num_threads)
 
     def catch_up(self, table: AdamTable, backlog: Backlog, num_threads: int) -> None:
         catch_up(table, *backlog, num_threads)

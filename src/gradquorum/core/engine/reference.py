@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from gradquorum.core.dtypes import convert, keeps_every_number, real_dtype
 from gradquorum.core.engine import dense_adam, keys
-from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, Floats
+from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, DeferTask, Floats
 from gradquorum.core.engine.interface import AbstractDenseReducer, AbstractEngine, AbstractSparseReducer, Block
 from gradquorum.core.engine.partition import split
 from gradquorum.core.engine.records import DenseParts, IdGroups, ReducerSpec, SparseParts
@@ -268,6 +268,10 @@ class ReferenceEngine(AbstractEngine):
         np.add.at(sums, np.arange(len(sums)).repeat(np.diff(bounds)), rows)  # adds one after the other, in order
         return sums
 
+    def merge_rows(self, ids: NDArray[np.int64], rows: Floats, num_threads: int) -> tuple[NDArray[np.int64], Floats]:
+        groups = self.group_ids(ids)
+        return groups.distinct, self.sum_bags(rows, groups.order, groups.bounds, None)
+
     @keeps_every_number
     def step_adam(
         self, step: AdamStep, table: AdamTable, ids: NDArray[np.int64] | None, values: Floats, num_threads: int
@@ -280,17 +284,10 @@ class ReferenceEngine(AbstractEngine):
         dense_adam.step_rows(step, table, slice(None), gradient)
 
     @keeps_every_number
-    def defer_adam(
-        self,
-        step: AdamStep,
-        table: AdamTable,
-        backlog: Backlog,
-        ids: NDArray[np.int64],
-        values: Floats,
-        num_threads: int,
-    ) -> bool:
-        _check_merged(ids, table.weight)
-        return dense_adam.defer(step, table, backlog, ids, values)
+    def defer_adams(self, tasks: Sequence[DeferTask], num_threads: int) -> list[bool]:
+        for _, table, _, ids, _ in tasks:
+            _check_merged(ids, table.weight)
+        return [dense_adam.defer(*task) for task in tasks]
 
     @keeps_every_number
     def catch_up(self, table: AdamTable, backlog: Backlog, num_threads: int) -> None:

@@ -16,8 +16,8 @@ from gradquorum.torch.weights.sparsified import SparsifiedWeight, make_plain, ma
 
 M = TypeVar("M", bound=nn.Module | Tensor)
 
-SMALL_TABLE = 1 << 15
-"""A table with fewer elements is left alone: its dense gradient costs less than our bookkeeping."""
+SMALL_TABLE = 1 << 18
+"""A table with fewer elements is left alone: PyTorch's fused step of all its rows costs less than our lookup."""
 
 _logger = logging.getLogger("gradquorum")
 
@@ -30,7 +30,7 @@ def sparsify(model: M, *, defer: bool = True) -> M:
     looks as it did. Under `Adam` and `AdamW` of `gradquorum.torch.optim`, rows without a gradient wait, and catch up
     when they are needed. Any other use of a weight works as before. ``docs/optimizers.md`` says which uses are slow.
 
-    Only float32 and float64 tables on the CPU with at least 32,768 numbers are changed. A deep copy of the model is
+    Only float32 and float64 tables on the CPU with at least 262,144 numbers are changed. A deep copy of the model is
     sparsified too; a pickle or a `state_dict` has plain tensors.
 
     Args:
@@ -44,7 +44,7 @@ def sparsify(model: M, *, defer: bool = True) -> M:
     Example:
         >>> import torch
         >>> from gradquorum.torch import optim, sparsify
-        >>> table = sparsify(torch.nn.Embedding.from_pretrained(torch.zeros(100_000, 1), freeze=False))
+        >>> table = sparsify(torch.nn.Embedding.from_pretrained(torch.zeros(300_000, 1), freeze=False))
         >>> optimizer = optim.Adam(table.parameters(), lr=1.0)
         >>> for row in range(3):
         ...     optimizer.zero_grad()
@@ -92,7 +92,7 @@ def unsparsify(model: M) -> M:
     Example:
         >>> import torch
         >>> from gradquorum.torch import sparsify, unsparsify
-        >>> table = sparsify(torch.nn.Embedding(100_000, 1))
+        >>> table = sparsify(torch.nn.Embedding(100_000, 8))
         >>> type(unsparsify(table).weight)
         <class 'torch.nn.parameter.Parameter'>
     """

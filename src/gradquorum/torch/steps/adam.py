@@ -21,18 +21,23 @@ from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Floats
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.system import pages
 from gradquorum.tables import optimizers
+from gradquorum.torch import _compat
 from gradquorum.torch.layouts import as_dense
 from gradquorum.torch.report import ledger
 from gradquorum.torch.steps.arrays import as_matrix, gradient_of, is_covered, is_covered_gradient
 from gradquorum.torch.steps.stepper import AbstractStepper, Action, Group
 from gradquorum.torch.tensors import COVERED_DTYPES
+from gradquorum.torch.weights.gradients import has_rows
 from gradquorum.torch.weights.keyed import is_keyed
 from gradquorum.torch.weights.sparsified import MOMENTS, SparsifiedWeight, settle
+from gradquorum.torch.weights.waiting import WaitingRows
 
 _SMALLEST_EPS = 1e-20
 """With a smaller eps, the result depends on how numbers underflow. That is left to PyTorch."""
-_SMALL = 1 << 16
+_SMALL = 1 << 18
 """Parameters with fewer elements go to PyTorch's fused kernel, which takes them all in one call."""
+_TABLES_AT_ONCE = 64
+"""One call of the core steps so many tables. It nests a block for the lock of each."""
 _LARGE = 1 << 20
 """From so many elements on, the log names a table that is not sparsified."""
 
@@ -64,16 +69,45 @@ class AdamStepper(AbstractStepper):
             _log_plain_tables(group["params"], _looked_at.setdefault(self.optimizer, set()))
         if self.why_uncovered(group) or _has_repeats(group):
             return super()._prepare_group(group)
-        small, others = [], []
-        for parameter in group["params"]:
-            if _is_small_and_plain(parameter, state := self.state.get(parameter, {})):
-                small.append((parameter, parameter.grad, state["exp_avg"], state["exp_avg_sq"], state["step"]))
-            else:
-                others.append(parameter)
-        steps, rest = super()._prepare_group({**group, "params": others})
+        small, waiting, others = [], [], []
+        with _compat.unguarded():
+            for parameter in group["params"]:
+                state = self.state.get(parameter, {})
+                if _is_small_and_plain(parameter, state):
+                    small.append((parameter, parameter.grad, state["exp_avg"], state["exp_avg_sq"], state["step"]))
+                elif _is_still_waiting(parameter, state) and not group["maximize"]:
+                    waiting.append(parameter)
+                else:
+                    others.append(parameter)
+        actions, rest = super()._prepare_group({**group, "params": others}) if others else ([], [])
         if small:
-            steps.append(partial(self._step_together, group, *map(list, zip(*small, strict=True))))
-        return steps, rest
+            actions.append(partial(self._step_together, group, *map(list, zip(*small, strict=True))))
+        for start in range(0, len(waiting), _TABLES_AT_ONCE):
+            actions.append(partial(self._step_waiting, group, waiting[start : start + _TABLES_AT_ONCE]))
+        return actions, rest
+
+    def _step_waiting(self, group: Group, weights: Sequence[SparsifiedWeight]) -> None:
+        """Step the tables whose rows go on waiting in one call of the core, and any others one by one."""
+        numbers: dict[float, AdamStep] = {}
+        quick, steps = [], []
+        with _compat.unguarded():
+            torch.autograd.graph.increment_version(weights)
+            for weight in weights:
+                count = _count_step(self.state[weight])
+                if count not in numbers:
+                    numbers[count] = self._numbers_of_step(group, count)
+                grad = weight.grad.content
+                step = numbers[count], grad.ids, grad.rows.contiguous().numpy(force=True)
+                if weight.policy.obstacle(weight, numbers[count], grad.ids):
+                    self._move(weight, *step)
+                else:
+                    quick.append(weight)
+                    steps.append((weight.waiting, *step))
+            for weight, row_step, is_done in zip(quick, steps, WaitingRows.step_together(steps), strict=True):
+                if is_done:
+                    weight.policy.count_quick_step(weight.shape, row_step[2])
+                else:
+                    self._move(weight, *row_step[1:])
 
     @torch.no_grad()
     def _step_together(self, group: Group, *columns: list[Tensor]) -> None:
@@ -116,10 +150,12 @@ class AdamStepper(AbstractStepper):
             dtype = torch.float32 if group["fused"] else torch.promote_types(torch.get_default_dtype(), torch.float32)
             moments = {name: _new_moment(parameter) for name in MOMENTS}
             state.update(step=torch.zeros((), dtype=dtype, device="cpu"), **moments)
-        count = float(state["step"]) + 1
-        state["step"].fill_(count)
-        step = self._numbers_of_step(group, count)
+        step = self._numbers_of_step(group, _count_step(state))
         torch.autograd.graph.increment_version(parameter)  # Autograd must refuse a graph that has saved the old values.
+        self._move(parameter, step, ids, values)
+
+    def _move(self, parameter: Tensor, step: AdamStep, ids: NDArray[np.int64] | None, values: Floats) -> None:
+        state = self.state[parameter]
         if type(parameter) is SparsifiedWeight:
             if parameter.policy.try_step(parameter, state, step, ids, values):
                 return
@@ -175,6 +211,22 @@ def _has_repeats(group: Group) -> bool:
 def _is_count(step: object) -> bool:
     """Tell whether a state's number of steps is as PyTorch makes it."""
     return type(step) is Tensor and step.dtype in COVERED_DTYPES and step.is_cpu and not step.ndim
+
+
+def _count_step(state: dict[str, Tensor]) -> float:
+    count = state["step"].item() + 1
+    state["step"].fill_(count)
+    return count
+
+
+def _is_still_waiting(parameter: Tensor, state: dict[str, Tensor]) -> bool:
+    """Tell whether a table's rows wait, and it has a gradient of rows. Its form and moments were checked before."""
+    if type(parameter) is not SparsifiedWeight or type(parameter.waiting) is not WaitingRows:
+        return False
+    grad = parameter.grad
+    if not has_rows(grad) or grad.dtype is not parameter.dtype or grad.shape != parameter.shape:
+        return False
+    return parameter.policy.is_waiting_for(parameter, state) and _is_count(state.get("step"))
 
 
 def _new_moment(parameter: Tensor) -> Tensor:

@@ -36,6 +36,7 @@ _ROW_BY_ROW = frozenset(
         "isinf",
     }
 )
+_DETACH = torch.ops.aten.detach.default
 _OF_ALL_ROWS = frozenset({"linalg_vector_norm", "norm", "sum", "any", "_is_any_true"})
 
 
@@ -91,6 +92,9 @@ class RowGradient(Tensor):
     def __torch_dispatch__(
         cls, operator: Any, types: Sequence[type], args: Sequence[Any] = (), kwargs: Any = None
     ) -> Any:
+        if operator is _DETACH and torch.is_inference_mode_enabled() == args[0].is_inference():
+            # This is the short way, because autograd detaches each new `.grad`.
+            return cls._holding(args[0].content, args[0].shape)
         kwargs = kwargs or {}
         if args and type(args[0]) is cls and "out" not in kwargs:
             result = cls._on_rows(args[0], operator, list(args[1:]), kwargs)

@@ -1,7 +1,8 @@
 """PyTorch's ways to look rows up, answered for a sparsified table with a gradient of only those rows.
 
 Each function has the signature of the one that it answers. It returns None for a call that it does not cover, and
-for every invalid one. PyTorch then computes on the whole table, or raises its own error.
+for an invalid one; an id outside the table raises `IndexError`. PyTorch then computes on the whole table, or raises its
+own error.
 """
 
 from __future__ import annotations
@@ -34,12 +35,13 @@ def _ids_for(weight: Tensor, ids: object, *, wraps: bool = False) -> NDArray[np.
         return None
     assert isinstance(ids, Tensor)
     array: NDArray[np.int64] = ids.numpy().astype(np.int64, order="C")
-    num_rows = weight.shape[0]
     if wraps:
-        array[array < 0] += num_rows
-    if array.view(np.uint64).max(initial=0) >= num_rows:
-        return None
+        array[array < 0] += weight.shape[0]
     return array
+
+
+def _needs_gradient(weight: Tensor) -> bool:
+    return torch.is_grad_enabled() and weight.requires_grad
 
 
 def _is_plain(thing: object, *dtypes: torch.dtype) -> bool:
@@ -62,6 +64,14 @@ def _limit_norms(weight: Any, ids: NDArray[np.int64], max_norm: float | None, no
         torch.embedding_renorm_(weight.memory(), torch.from_numpy(ids), max_norm, norm_type)
 
 
+def _for_evaluation(weight: Any) -> Tensor | None:
+    """Return a plain tensor in which PyTorch itself may look rows up, if there is one and no gradient is needed."""
+    if _needs_gradient(weight) or _compat.is_transformed():
+        return None
+    plain: Tensor | None = weight.readable()
+    return plain
+
+
 def _embedding(
     input: Tensor,
     weight: Tensor,
@@ -71,6 +81,8 @@ def _embedding(
     scale_grad_by_freq: bool,
     sparse: bool,
 ) -> Tensor | None:
+    if max_norm is None and type(input) is Tensor and (plain := _for_evaluation(weight)) is not None:
+        return functional.embedding(input, plain, padding_idx)
     ids = _ids_for(weight, input)
     if ids is None or not _are_covered(weight, padding_idx, scale_grad_by_freq):
         return None
@@ -108,6 +120,15 @@ def _embedding_bag(
         return None
     if padding_idx is not None:
         padding_idx %= weight.shape[0]
+    elif max_norm is None and not torch.is_grad_enabled():
+        # PyTorch pools in both cases, so that the bits do not depend on what has been read before.
+        if (plain := _for_evaluation(weight)) is None:
+            groups = get_engine().group_ids(ids.ravel())
+            plain, ids = _Lookup(groups.distinct).of(weight), groups.places
+        elif ids.view(np.uint64).max(initial=0) >= len(plain):
+            return None
+        places, starts = torch.from_numpy(ids.ravel()), torch.from_numpy(bounds[:-1])
+        return functional.embedding_bag(places, plain, starts, mode=mode, per_sample_weights=factors)
     groups = get_engine().group_ids(ids.ravel())
     _limit_norms(weight, groups.distinct, max_norm, norm_type)
     rows = _Lookup(groups.distinct, padding_idx, sparse, is_merged=True).of(weight)
@@ -126,7 +147,9 @@ def written_ids(weight: Tensor, index: object, value: object) -> NDArray[np.int6
     if type(value) not in (int, float, Tensor):
         return None
     ids = _indexed_ids(weight, index)
-    return None if ids is None else ids.ravel()
+    if ids is None or ids.view(np.uint64).max(initial=0) >= weight.shape[0]:
+        return None
+    return ids.ravel()
 
 
 def _indexed_ids(weight: Tensor, index: object) -> NDArray[np.int64] | None:
@@ -170,23 +193,30 @@ class _Lookup(NamedTuple):
 
     def of(self, weight: Tensor) -> Tensor:
         """Return the rows, `[*ids.shape, dim]`."""
-        rows: Tensor = _Rows.apply(weight, self)
-        return rows
+        return _record_rows(weight, self) if _needs_gradient(weight) else self.read(weight)
+
+    def read(self, weight: Any) -> Tensor:
+        """Return the same without a graph."""
+        if self.ids.ndim == 1:
+            return torch.from_numpy(weight.read_rows(self.ids))
+        rows = weight.read_rows(self.ids.ravel())
+        return torch.from_numpy(rows.reshape(*self.ids.shape, rows.shape[1]))
 
 
 class _Rows(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, weight: Any, lookup: _Lookup) -> Tensor:
         ctx.given = lookup, weight.shape
-        rows = weight.read_rows(lookup.ids.ravel())
-        return torch.from_numpy(rows.reshape(*lookup.ids.shape, rows.shape[1]))
+        return lookup.read(weight)
 
     @staticmethod
     @not_compiled
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor, None]:
         lookup, shape = ctx.given
         ids = lookup.ids.ravel()
-        rows = grad.to_dense().reshape(len(ids), shape[1])
+        rows = grad
+        if grad.ndim != 2 or grad.layout is not torch.strided:
+            rows = grad.to_dense().reshape(len(ids), shape[1])
         # A gradient that is differentiated again, or batched, needs PyTorch's own operations.
         is_plain = not rows.requires_grad and _compat.has_storage(rows)
         if is_plain and not lookup.is_merged:
@@ -199,3 +229,7 @@ class _Rows(torch.autograd.Function):
         if is_plain:
             return TableGradient.of(ids, rows, shape), None
         return rows.new_zeros(shape).index_add(0, torch.from_numpy(ids), rows), None
+
+
+_record_rows: Callable[[Tensor, _Lookup], Tensor] = super(torch.autograd.Function, _Rows).apply  # type: ignore[attr-defined]
+"""`_Rows.apply` without its preparations for `torch.func`, under which no lookup is ours."""

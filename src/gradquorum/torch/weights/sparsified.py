@@ -135,9 +135,10 @@ class WaitingPolicy:
 
     def is_waiting_for(self, weight: SparsifiedWeight, state: dict[str, Tensor]) -> bool:
         """Tell whether rows are waiting with the very moments that an optimizer's state has now."""
-        return weight.waiting.table is not None and all(
-            name in state and state[name] is moment() for name, moment in zip(MOMENTS, self._moments, strict=True)
-        )
+        if weight.waiting.table is None:
+            return False
+        mean, square = self._moments
+        return state.get("exp_avg", False) is mean() and state.get("exp_avg_sq", False) is square()
 
     def watched_moments(self) -> list[Alias]:
         """Return those of the moments that an optimizer still has as watched tensors."""
@@ -155,18 +156,19 @@ class WaitingPolicy:
         waiting = weight.waiting
         with _compat.unguarded():
             shape = weight.shape
-            obstacle = self._obstacle(weight, step, ids)
+            obstacle = self.obstacle(weight, step, ids)
             if obstacle is None and waiting.table is None:
                 obstacle = self._begin(weight, state)
             waiting.whole_use = None
         if obstacle is None and ids is not None and waiting.step(step, ids, values):
-            self._count_quick_step(shape, ids)
+            self.count_quick_step(shape, ids)
             return True
         waiting.end()
         self.count_slow_step(shape, obstacle or "its betas or its weight decay are too extreme")
         return False
 
-    def _obstacle(self, weight: SparsifiedWeight, step: AdamStep, ids: NDArray[np.int64] | None) -> str | None:
+    def obstacle(self, weight: SparsifiedWeight, step: AdamStep, ids: NDArray[np.int64] | None) -> str | None:
+        """Return why rows cannot wait in this step, or None."""
         if not self.defers:
             return _NOT_DEFERRED
         if step.penalty:
@@ -212,14 +214,15 @@ class WaitingPolicy:
     def count_row_step(self, weight: SparsifiedWeight, ids: NDArray[np.int64] | None, skips_zero_rows: bool) -> None:
         """Note a step of an optimizer that moves only the rows of its gradient."""
         if ids is not None:
-            self._count_quick_step(weight.shape, ids)
+            self.count_quick_step(weight.shape, ids)
         elif skips_zero_rows:
             self.count_slow_step(weight.shape, _why_dense(weight))
         else:
             self.count_slow_step(weight.shape, "this optimizer moves all rows of a table without sparse=True")
         weight.waiting.whole_use = None
 
-    def _count_quick_step(self, shape: tuple[int, ...], ids: NDArray[np.int64]) -> None:
+    def count_quick_step(self, shape: tuple[int, ...], ids: NDArray[np.int64]) -> None:
+        """Note a step on only these rows."""
         self._num_steps += 1
         ledger.count_quick_step(self.name, shape, len(ids))
 

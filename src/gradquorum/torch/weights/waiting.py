@@ -26,6 +26,10 @@ _ROWS_PER_STEP = 64
 """A backlog holds one step for so many rows. The pass that empties it then costs each step as much as these rows."""
 _MIN_STEPS, _MAX_STEPS = 16, 1024
 """The limits of that. Each step extends a plan for every step in the backlog."""
+_CALL_IN_ROWS = 128
+"""A lookup that computes its rows costs as much as so many more of them."""
+_PIECE = 1 << 18
+"""The copy of a table is computed in pieces of so many numbers."""
 
 _NEED_NO_ROWS = NEED_NO_NUMBERS | {"stride", "storage_offset", "is_pinned", "is_neg", "is_conj", "new_empty_strided"}
 _MAY_DO_NOTHING = frozenset({"to", "cpu", "float", "double", "type", "type_as", "contiguous"})
@@ -42,6 +46,7 @@ class WaitingRows:
     Attributes:
         table: the memory of the weight and its moments while rows wait, and None while all are up to date.
         backlog: the steps that rows have missed.
+        current: a copy of all current rows, once about as many have been looked up since the last step or write.
         whole_use: the first use of the whole table since the last step, with the user's line; or None.
     """
 
@@ -53,6 +58,8 @@ class WaitingRows:
         self.backlog: Backlog | None = None
         # A new table counts as just read, so that a run that resumes decides as the run that has saved it did.
         self.whole_use: str | None = FIRST_STEP
+        self.current: Tensor | None = None
+        self._num_read = 0
         self._lock = new_rlock()
 
     def make_backlog(self, weight: Floats) -> Backlog:
@@ -75,6 +82,7 @@ class WaitingRows:
             table, backlog = self.table, self.backlog
             if table is None or backlog is None:
                 return False
+            self._drop_current()
             try:
                 if engine.defer_adam(step, table, backlog, ids, values, num_threads):
                     return True
@@ -83,13 +91,40 @@ class WaitingRows:
             finally:
                 self.table = table  # A signal handler that saves the model may have ended the waiting meanwhile.
 
+    @classmethod
+    def step_together(cls, steps: Sequence[RowStep], num_locked: int = 0) -> list[bool]:
+        """Try `step` on some dozen tables outside of pools, in one call of the core."""
+        if num_locked < len(steps):  # Unlike an `ExitStack`, nested blocks leave no lock held after Ctrl-C.
+            with steps[num_locked][0]._lock:  # noqa: SLF001
+                return cls.step_together(steps, num_locked + 1)
+        tasks = []
+        for rows, step, ids, values in steps:
+            if rows.table is None or rows.backlog is None:
+                return [False] * len(steps)
+            rows._drop_current()  # noqa: SLF001
+            tasks.append((step, rows.table, rows.backlog, ids, values))
+        try:
+            return get_engine().defer_adams(tasks, torch.get_num_threads())
+        finally:
+            for (rows, *_), task in zip(steps, tasks, strict=True):
+                rows.table = task[1]  # The reason is as in `step`.
+
     def read(self, ids: NDArray[np.int64]) -> Floats | None:
         """Return the current rows of some ids without writing anything, or None if all rows are up to date."""
         with self._lock:
             table, backlog = self.table, self.backlog
             if table is None or backlog is None:
                 return None
+            if self.current is None and self._num_read >= len(table.weight) and self.counts_users:
+                self.current = _all_current_rows(table, backlog)
+            if self.current is not None:
+                return get_engine().gather_rows(self.current.numpy(), ids, torch.get_num_threads())
+            self._num_read += len(ids) + _CALL_IN_ROWS
             return get_engine().current_rows(table, backlog, ids, torch.get_num_threads())
+
+    def _drop_current(self) -> None:
+        self.current = None
+        self._num_read = 0
 
     def end(self) -> None:
         """Bring all rows up to date, and let go of their memory."""
@@ -97,6 +132,7 @@ class WaitingRows:
             table, backlog = self.table, self.backlog
             if table is not None and backlog is not None:
                 get_engine().catch_up(table, backlog, torch.get_num_threads())
+            self._drop_current()
             self.table = None
 
     def use_whole(self, tensor: Watched, what: str) -> None:
@@ -110,6 +146,7 @@ class WaitingRows:
             table, backlog = self.table, self.backlog
             if table is None or backlog is None:
                 return
+            self._drop_current()
             if _is_weight_of(table, tensor):
                 get_engine().catch_up_some(table, backlog, ids)
             else:
@@ -119,6 +156,20 @@ class WaitingRows:
         """Keep the rows from waiting in the next step."""
         if self.whole_use is None:
             self.whole_use = f"{what} at {users_line()}"
+
+
+RowStep = tuple[WaitingRows, AdamStep, NDArray[np.int64], Floats]
+"""The rows of a table, with the arguments of their `step`."""
+
+
+@torch.inference_mode(False)
+def _all_current_rows(table: AdamTable, backlog: Backlog) -> Tensor:
+    rows = np.empty_like(table.weight)
+    num_at_once = 1 + _PIECE // rows.shape[1]
+    for start in range(0, len(rows), num_at_once):
+        ids = np.arange(start, min(start + num_at_once, len(rows)))
+        rows[start : start + len(ids)] = get_engine().current_rows(table, backlog, ids, torch.get_num_threads())
+    return torch.from_numpy(rows)
 
 
 def use_all_tables(what: str) -> None:
@@ -158,6 +209,12 @@ class Watched(Tensor):
         self.waiting.use_whole(self, what)
         return self.memory()
 
+    def readable(self) -> Tensor | None:
+        """Return a plain tensor with all current rows, if one is at hand. Nobody may write or keep it."""
+        if self.waiting.table is None:
+            return self.memory()
+        return None if type(self) is Alias else self.waiting.current
+
     def read_rows(self, ids: NDArray[np.int64]) -> Floats:
         """Return copies of the current rows, or raise `IndexError`."""
         rows = self.waiting.read(ids)
@@ -178,16 +235,20 @@ class Watched(Tensor):
     def __torch_function__(
         cls, function: Callable[..., Any], types: Sequence[type], args: Sequence[Any] = (), kwargs: Any = None
     ) -> Any:
-        name, kwargs = name_of(function), kwargs or {}
+        kwargs = kwargs or {}
         with _compat.unguarded():
-            if name in _NEED_NO_ROWS:
-                return function(*args, **kwargs)
             if function in LOOKUPS:
                 place, look_up = LOOKUPS[function]
                 if len(args) > place and isinstance(args[place], Watched):
-                    result = look_up(*args, **kwargs)
+                    try:
+                        result = look_up(*args, **kwargs)
+                    except IndexError:  # PyTorch is to raise its own.
+                        result = None
                     if result is not None:
                         return result
+            name = name_of(function)
+            if name in _NEED_NO_ROWS:
+                return function(*args, **kwargs)
             if name == "__setitem__" and (ids := written_ids(*args)) is not None:
                 args[0].waiting.use_rows(args[0], ids)
                 with _compat.undispatched():
