@@ -242,11 +242,6 @@ def test_error_of_the_update_reaches_the_replica(v1, model):
         session.run(m.train, {m.ids: [0]})
 
 
-def test_variables_on_a_parameter_server_are_refused(v1, model):
-    with v1.device(v1.train.replica_device_setter(1)), pytest.raises(ValueError, match=r"/job:ps.*SyncReplicas"):
-        model(2)
-
-
 def test_replica_with_a_session_of_its_own_is_refused(v1, model):
     m = model(2)
     with pytest.raises(ValueError, match="share one local session"):
@@ -258,7 +253,7 @@ def test_replica_with_a_session_of_its_own_is_refused(v1, model):
 def test_remote_session_is_refused(model):
     hook = model(2).sync.make_session_run_hook(True)
     hook.begin()
-    with pytest.raises(ValueError, match=r"got 'grpc://worker:2222'.*SyncReplicas"):
+    with pytest.raises(ValueError, match=r"got 'grpc://worker:2222'.*replica_device_setter"):
         hook.after_create_session(SimpleNamespace(sess_str=b"grpc://worker:2222"), None)
 
 

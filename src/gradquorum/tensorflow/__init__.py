@@ -1,4 +1,4 @@
-"""TensorFlow 1's conditional accumulators and `SyncReplicasOptimizer`, running on this library's engine.
+"""TensorFlow 1's conditional accumulators and `SyncReplicasOptimizer`, with right means for any ids.
 
 Change ``tf.compat.v1.SparseConditionalAccumulator`` to ``gradquorum.tensorflow.SparseConditionalAccumulator``, and the
 same program accepts ids in any order, repeated or not, in eager mode, in `tf.function` and in a graph with a session.
@@ -47,6 +47,12 @@ that, because a reference cannot be passed in. The following is the same as in T
 * `jit_compile=True` is refused, and `wrap_function` runs only what its result depends on.
 * TensorFlow 2's control flow refuses a graph's sparse accumulator inside `tf.compat.v1.cond`, because its handle is a
   reference.
+
+# On parameter servers
+
+On a device of a cluster, everything is built from TensorFlow's stock operations, and the next section does not apply.
+There `accumulator_ref` is an accumulator of TensorFlow's own, in float32 for half precision. Raw operations on it can
+count and set the step, but must not apply or take. Elsewhere on this page, "server" means a `gradquorum.Server`.
 
 # Inside a graph
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import tensorflow as tf
@@ -11,6 +12,8 @@ from gradquorum.api import accumulators
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.targets.factory import is_local
 from gradquorum.tensorflow.backend import AbstractBackend, tensorflow_errors
+from gradquorum.tensorflow.cluster.backends import ClusterDenseBackend, ClusterSparseBackend
+from gradquorum.tensorflow.cluster.placement import GRAPH_TARGET, current_device, is_in_cluster
 from gradquorum.tensorflow.eager import EagerBackend
 from gradquorum.tensorflow.graph_dense import GraphDenseBackend
 from gradquorum.tensorflow.graph_sparse import GraphSparseBackend
@@ -24,6 +27,18 @@ class SparseAccumulatorTakeGradient(NamedTuple):
     indices: Any
     values: Any
     shape: Any
+
+
+class _Forms(NamedTuple):
+    """The implementations of one kind of accumulator."""
+
+    ours: type[Any]
+    in_session: Callable[..., AbstractBackend]
+    in_cluster: Callable[..., AbstractBackend]
+
+
+_SPARSE = _Forms(accumulators.SparseConditionalAccumulator, GraphSparseBackend, ClusterSparseBackend)
+_DENSE = _Forms(accumulators.ConditionalAccumulator, GraphDenseBackend, ClusterDenseBackend)
 
 
 class ConditionalAccumulatorBase:
@@ -58,12 +73,12 @@ class ConditionalAccumulatorBase:
                 )
         return self._backend
 
-    def _open(self, ours: type[Any], in_graph: type[Any], arguments: tuple[Any, ...], target: Any) -> None:
+    def _open(self, forms: _Forms, arguments: tuple[Any, ...], target: Any) -> None:
         """Construct either class. `arguments` are the five of TensorFlow's constructors."""
         dtype, given, shared_name, name, reduction_type = arguments
         shape = _as_shape(given)
         arguments = dtype, shape, shared_name or None, name, reduction_type
-        self._backend = _open_backend(ours, in_graph, arguments, target)
+        self._backend = _open_backend(forms, arguments, target)
         ConditionalAccumulatorBase.__init__(self, dtype, shape, self._backend.reference)
         op = getattr(self._backend.reference, "op", None)
         if op is not None:
@@ -104,16 +119,18 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
     """`gradquorum.SparseConditionalAccumulator` with TensorFlow's interface, for eager mode, functions and graphs.
 
     It lives where it is made. In eager mode the round belongs to this process, and can be used eagerly and in every
-    `tf.function`. If a TensorFlow 1 graph is the default graph, each session has its own round.
+    `tf.function`. If a TensorFlow 1 graph is the default graph, each session has its own round. On a device of a
+    cluster, such as ``/job:ps``, the round is on that server, and is built from TensorFlow's stock operations.
 
     Args:
         dtype: as for `gradquorum.SparseConditionalAccumulator`.
         shape: shape of the table, `[rows, *row]`; None for no constraint.
-        shared_name: accumulators with the same shared name share a round, within one target or one session.
+        shared_name: accumulators with the same shared name share a round, within one target, session or server.
         name: its last component becomes `.name`; in a graph it is made unique, as TensorFlow does.
         reduction_type: ``"MEAN"``, ``"SUM"`` or ``"MEAN_BY_COUNT"``.
         target: the only argument that TensorFlow does not have: the address of a `gradquorum.Server` where the round
-            lives. None is the default target of `gradquorum.connect`.
+            lives. None is the default target of `gradquorum.connect`. In a graph, ``"graph"`` asks for stock
+            operations and ``"local"`` for this library's engine, whatever the device is.
 
     Raises:
         ValueError: an argument is invalid; in eager mode this is `tf.errors.InvalidArgumentError`. An invalid shape is
@@ -142,7 +159,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
         target: Any = None,
     ) -> None:
         arguments = dtype, shape, shared_name, name, reduction_type
-        self._open(accumulators.SparseConditionalAccumulator, GraphSparseBackend, arguments, target)
+        self._open(_SPARSE, arguments, target)
 
     def apply_grad(
         self, grad_indices: Any, grad_values: Any, grad_shape: Any = None, local_step: Any = 0, name: str | None = None
@@ -188,7 +205,8 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
             TypeError: it is not an integer, if this is noticed while a graph or function is built.
             tf.errors.CancelledError: the session was closed during the take.
             tf.errors.DeadlineExceededError: `timeout_in_ms` was exceeded. After either of these two, nothing has
-                changed if the take was still waiting; a round that was being merged goes to the next take.
+                changed if the take was still waiting; a round that was being merged goes to the next take, except on a
+                parameter server.
 
         Threads:
             Blocks; takes are served in the order in which they began to wait.
@@ -221,7 +239,7 @@ class ConditionalAccumulator(ConditionalAccumulatorBase):
         target: Any = None,
     ) -> None:
         arguments = dtype, shape, shared_name, name, reduction_type
-        self._open(accumulators.ConditionalAccumulator, GraphDenseBackend, arguments, target)
+        self._open(_DENSE, arguments, target)
 
     def apply_grad(self, grad: Any, local_step: Any = 0, name: str | None = None) -> Any:
         """Offer a gradient. It is dropped if `local_step` is below the round's step.
@@ -263,7 +281,7 @@ def _in_graph() -> bool:
         return not tf.executing_eagerly()
 
 
-def _open_backend(ours: type[Any], in_graph: type[Any], arguments: tuple[Any, ...], target: Any) -> AbstractBackend:
+def _open_backend(forms: _Forms, arguments: tuple[Any, ...], target: Any) -> AbstractBackend:
     """Choose the backend by where the accumulator is made, and open it."""
     shared_name = arguments[2]
     if tf.inside_function() and shared_name is None:
@@ -272,12 +290,21 @@ def _open_backend(ours: type[Any], in_graph: type[Any], arguments: tuple[Any, ..
             "make it outside, or give it a shared_name"
         )
     is_graph = _in_graph()
+    if target == GRAPH_TARGET:
+        if not is_graph:
+            with tensorflow_errors():
+                raise InvalidArgumentError(
+                    "target='graph': expected a graph of TensorFlow 1, got eager mode or a tf.function; make the "
+                    "accumulator under tf.Graph().as_default(), or leave the target out"
+                )
+        return forms.in_cluster(*arguments)
     if is_graph and is_local(target):
-        backend: AbstractBackend = in_graph(*arguments)
-        return backend
+        if target is None and is_in_cluster(current_device()):
+            return forms.in_cluster(*arguments)
+        return forms.in_session(*arguments)
     with contextlib.nullcontext() if is_graph else tensorflow_errors():
-        accumulator = ours(*arguments, target=target)
-    options = {"sparse": ours is accumulators.SparseConditionalAccumulator, "dtype": tf.as_dtype(accumulator.dtype)}
+        accumulator = forms.ours(*arguments, target=target)
+    options = {"sparse": forms is _SPARSE, "dtype": tf.as_dtype(accumulator.dtype)}
     if is_graph:
         return OperationsBackend(accumulator, SessionWait(), **options)
     return EagerBackend(accumulator, **options)

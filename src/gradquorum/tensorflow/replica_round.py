@@ -14,17 +14,15 @@ nobody in a take, so closing the queues ends all waits.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 import tensorflow as tf
 
 from gradquorum.tensorflow.accumulators import ConditionalAccumulator, SparseConditionalAccumulator
+from gradquorum.tensorflow.cluster.staging import Pairs
 
 _COLLECTION = ("gradquorum/replica rounds",)  # not a string, so that it stays out of exported graphs
-
-Pairs = Sequence[tuple[Any, Any]]
-"""Gradients, none of them None, with their variables."""
 
 
 class ReplicaRound:

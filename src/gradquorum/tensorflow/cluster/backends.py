@@ -1,0 +1,181 @@
+"""The backends of accumulators on parameter servers.
+
+The round is one accumulator of TensorFlow's own, the *kernel*. Its means are right if ids ascend without repeats. So
+each gradient is checked and coalesced on the device that computed it, and then changes the round in one operation.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+
+import tensorflow as tf
+
+from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
+from gradquorum.core.inputs.specs import SparseSpec
+from gradquorum.tensorflow.backend import AbstractBackend, GradientTensors, as_step_tensor
+from gradquorum.tensorflow.cluster.checks import UNKNOWN, Checks, has_declared_rows, without_static_shape
+from gradquorum.tensorflow.cluster.placement import host_of, on_device
+from gradquorum.tensorflow.cluster.rows import accumulate_dtype, coalesce, with_num_rows
+
+NEVER_STALE = 2**63 - 1
+"""A local step that every round accepts."""
+
+_DTYPES = ("float16", "bfloat16", "float32", "float64")
+_REDUCTIONS = ("MEAN", "SUM", "MEAN_BY_COUNT")
+_COUNTER_ID = -1
+"""Under "MEAN_BY_COUNT" each gradient has a row of ones with this id, so that a take gets its count with its sums."""
+
+
+class AbstractClusterBackend(AbstractBackend):
+    """What the sparse and the dense backend share.
+
+    Args:
+        kernel: TensorFlow's accumulator.
+        shared_name: its shared name, or None.
+        spec: the text on which all users of that name must agree.
+    """
+
+    def __init__(self, kernel: tf.compat.v1.ConditionalAccumulatorBase, shared_name: str | None, spec: str) -> None:
+        self._kernel = kernel
+        self.reference = kernel.accumulator_ref
+        self._attached = []
+        if shared_name:
+            with on_device(host_of(self.reference.device)), tf.compat.v1.name_scope(f"{self.reference.op.name}/"):
+                self._attached.append(_attach(shared_name, spec))
+
+    def num_accumulated(self, name: str) -> tf.Tensor:
+        with self._on_server():
+            return self._kernel.num_accumulated(name)
+
+    def set_global_step(self, step: object, name: str | None) -> tf.Operation:
+        with self._on_server():
+            return self._kernel.set_global_step(Checks().scalar("new_global_step", tf.convert_to_tensor(step)), name)
+
+    @contextlib.contextmanager
+    def _on_server(self) -> Iterator[None]:
+        with on_device(self.reference.device), tf.control_dependencies(self._attached):
+            yield
+
+
+class ClusterSparseBackend(AbstractClusterBackend):
+    """Gives TensorFlow's sparse accumulator only the gradients for which it is right."""
+
+    def __init__(
+        self, dtype: tf.DType, shape: tf.TensorShape, shared_name: str | None, name: str, reduction_type: str
+    ) -> None:
+        spec = SparseSpec(dtype, shape, reduction_type)
+        self._dtype = tf.as_dtype(spec.dtype)
+        _check_supported(self._dtype, reduction_type)
+        self._declared = [UNKNOWN if size is None else size for size in spec.shape]
+        self._has_counter = reduction_type == "MEAN_BY_COUNT"
+        if self._has_counter:
+            reduction_type = "SUM"
+        wide = accumulate_dtype(self._dtype)
+        kernel = tf.compat.v1.SparseConditionalAccumulator(wide, shape, shared_name, name, reduction_type)
+        super().__init__(kernel, shared_name, spec.describe())
+
+    def apply(self, gradient: Sequence[object], local_step: object, name: str | None) -> tf.Operation:
+        tensors = GradientTensors.of(gradient, self._dtype)
+        with tf.compat.v1.name_scope(name or "SparseAccumulatorApplyGradient") as scope:
+            with on_device(host_of(tensors.values.device)):
+                ids, values, step = self._prepare(tensors, as_step_tensor("local_step", local_step))
+            with self._on_server():
+                return self._kernel.apply_grad(ids, values, local_step=step, name=scope)
+
+    def take(self, num_required: object, name: str | None) -> Sequence[tf.Tensor]:
+        with self._on_server(), tf.compat.v1.name_scope(name or "SparseAccumulatorTakeGradient") as scope:
+            ids, values, shape = self._kernel.take_grad(_as_quorum(num_required))
+            if self._has_counter:
+                ids = ids[1:]
+                values = values[1:] / values[:1]
+            return tuple(tf.identity_n([ids, tf.cast(values, self._dtype), shape], name=scope))
+
+    def set_global_step(self, step: object, name: str | None) -> tf.Operation:
+        return super().set_global_step(as_step_tensor("new_global_step", step), name)
+
+    def _prepare(self, gradient: GradientTensors, step: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor, tf.Tensor]:
+        """Check and coalesce a gradient. Return the ids, the values and the step for the kernel."""
+        ids = without_static_shape(tf.cast(gradient.indices, tf.int64))
+        values = self._shaped_if_empty(without_static_shape(gradient.values))
+        checks = Checks()
+        step = checks.scalar("local_step", step)
+        checks.sparse(gradient._replace(indices=ids, values=values), self._declared)
+        with tf.control_dependencies(checks.passed):
+            # Without the reshape, the graph optimizer infers the ids' rank from their use, and removes its check.
+            ids, values = coalesce(tf.reshape(ids, [-1]), tf.cast(values, self._kernel.dtype))
+        if self._has_counter:
+            ids = tf.concat([[_COUNTER_ID], ids], 0)
+            values = tf.concat([tf.ones(with_num_rows(values, 1), values.dtype), values], 0)
+        # The kernel refuses rows of a wrong shape, but would not look at a stale gradient.
+        return ids, values, tf.where(has_declared_rows(values, self._declared), step, NEVER_STALE)
+
+    def _shaped_if_empty(self, values: tf.Tensor) -> tf.Tensor:
+        """Give values of shape `[0]` the declared shape of a row, if that is known."""
+        row = self._declared[1:]
+        if not row or UNKNOWN in row:
+            return values
+        is_bare = tf.equal(tf.rank(values), 1) & tf.equal(tf.size(values, tf.int64), 0)
+        missing = tf.tile(row, [tf.cast(is_bare, tf.int32)])
+        return tf.reshape(values, tf.concat([tf.shape(values), missing], 0))
+
+
+class ClusterDenseBackend(AbstractClusterBackend):
+    """TensorFlow's dense accumulator, with half precision summed in float32."""
+
+    def __init__(
+        self, dtype: tf.DType, shape: tf.TensorShape, shared_name: str | None, name: str, reduction_type: str
+    ) -> None:
+        self._dtype = tf.as_dtype(dtype).base_dtype
+        _check_supported(self._dtype, reduction_type)
+        if reduction_type == "MEAN_BY_COUNT":  # a dense gradient touches every row
+            reduction_type = "MEAN"
+        wide = accumulate_dtype(self._dtype)
+        kernel = tf.compat.v1.ConditionalAccumulator(wide, shape, shared_name, name, reduction_type)
+        super().__init__(kernel, shared_name, f"dense {self._dtype.name} {reduction_type}")
+
+    def apply(self, gradient: Sequence[object], local_step: object, name: str | None) -> tf.Operation:
+        value = tf.convert_to_tensor(gradient[0], self._dtype)
+        with self._on_server():
+            step = Checks().scalar("local_step", tf.convert_to_tensor(local_step))
+            return self._kernel.apply_grad(tf.cast(value, self._kernel.dtype), step, name)
+
+    def take(self, num_required: object, name: str | None) -> Sequence[tf.Tensor]:
+        with self._on_server(), tf.compat.v1.name_scope(name or "AccumulatorTakeGradient") as scope:
+            mean = self._kernel.take_grad(_as_quorum(num_required))
+            return [tf.identity(tf.cast(mean, self._dtype), name=scope)]
+
+
+def _check_supported(dtype: tf.DType, reduction_type: str) -> None:
+    where = "on a device of a cluster, or with target='graph'"
+    if dtype.name not in _DTYPES:
+        raise InvalidDTypeError(
+            f"dtype: expected one of {', '.join(_DTYPES)} {where}, got {dtype.name}; for other dtypes give the address "
+            "of a gradquorum.Server as the target, or 'local' if the device is in this process"
+        )
+    if reduction_type not in _REDUCTIONS:
+        raise InvalidArgumentError(
+            f"reduction_type: expected one of {', '.join(_REDUCTIONS)} {where}, got {reduction_type!r}"
+        )
+
+
+def _as_quorum(num_required: object) -> tf.Tensor:
+    if not tf.is_tensor(num_required):
+        num_required = tf.constant(num_required, tf.int32)
+    return Checks().scalar("num_required", tf.convert_to_tensor(num_required))
+
+
+def _attach(shared_name: str, spec: str) -> tf.Operation:
+    """Record the spec of a shared name on its server, or fail if it has another. Another dtype would end the server."""
+    specs = tf.raw_ops.MutableHashTableV2(key_dtype=tf.string, value_dtype=tf.int64, shared_name=f"{shared_name}/spec")
+    known, _ = tf.raw_ops.LookupTableExportV2(table_handle=specs, Tkeys=tf.string, Tvalues=tf.int64)
+    checks = Checks()
+    checks.require(
+        tf.reduce_all(tf.equal(known, spec)),
+        "shared_name {}: expected the spec it was made with, {}, got {}",
+        tf.constant(shared_name),
+        tf.strings.reduce_join(known, separator=" or "),
+        tf.constant(spec),
+    )
+    with tf.control_dependencies(checks.passed):
+        return tf.raw_ops.LookupTableInsertV2(table_handle=specs, keys=[spec], values=tf.zeros([1], tf.int64))

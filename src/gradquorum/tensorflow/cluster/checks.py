@@ -1,0 +1,127 @@
+"""Checks that run in a graph, and raise `tf.errors.InvalidArgumentError` there.
+
+TensorFlow's kernels accept some invalid input, and end their process on some more. These checks come before them.
+Numbers in comments are those of docs/guarantees.md, "Checks".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import tensorflow as tf
+
+from gradquorum.tensorflow.backend import GradientTensors
+
+UNKNOWN = -1
+"""A size that is not known."""
+
+
+class Checks:
+    """A chain of checks. They run in order, so the error is that of the first one that fails.
+
+    Args:
+        where: the prefix of each message.
+
+    Attributes:
+        passed: the control dependencies of an operation that needs valid input.
+    """
+
+    def __init__(self, where: str = "") -> None:
+        self._where = where
+        self.passed: list[tf.Operation] = []
+
+    def require(self, condition: tf.Tensor, message: str, *figures: tf.Tensor) -> None:
+        """Add a check. Each ``{}`` in the message stands for one of the figures."""
+        text = tf.strings.format(self._where + message, figures, summarize=-1)
+        with tf.control_dependencies(self.passed):
+            self.passed = [tf.raw_ops.Assert(condition=condition, data=[text])]
+
+    def scalar(self, what: str, number: tf.Tensor) -> tf.Tensor:
+        """Require a scalar, and return it."""
+        if number.shape.rank is not None:  # a wrong rank is refused by the operation that gets it
+            return number
+        self.require(tf.equal(tf.rank(number), 0), what + " must be scalar, got shape {}", tf.shape(number))
+        with tf.control_dependencies(self.passed):
+            return tf.reshape(number, [])
+
+    def shape(self, tensor: tf.Tensor, expected: tf.Tensor) -> None:
+        """Require exactly this shape."""
+        actual = tf.shape(tensor, tf.int64)
+        rank = tf.size(expected)
+        is_same = tf.equal(tf.size(actual), rank) & tf.reduce_all(tf.equal(_resized(actual, rank), expected))
+        self.require(is_same, "Shape mismatch: expected {}, got {}", expected, actual)
+
+    def ids_in_range(self, ids: tf.Tensor, num_rows: tf.Tensor) -> None:
+        """Require that a vector of int64 has only ids of a table, whose `num_rows` may be `UNKNOWN` (8, 9)."""
+        self._forbid(
+            (ids >= num_rows) & tf.not_equal(num_rows, UNKNOWN),
+            "Shape mismatch: index of slice {} exceeded limits of shape; index is {} exceeded {}",
+            ids,
+            tf.fill(tf.shape(ids), num_rows),
+        )
+        self._forbid(ids < 0, "index of slice {} is negative: {}", ids)
+
+    def sparse(self, gradient: GradientTensors, declared: Sequence[int]) -> None:
+        """Add all checks of a sparse gradient but 10, which depends on the round and is left to the kernel."""
+        ids = tf.reshape(gradient.indices, [-1])
+        dims = tf.shape(gradient.values, tf.int64)
+        num_ids = tf.size(ids, tf.int64)
+        num_values = _resized(dims, 1)[0]
+        self.require(
+            tf.equal(tf.rank(gradient.indices), 1),
+            "Input indices should be vector but received shape: {}",
+            tf.shape(gradient.indices),
+        )
+        self.require(tf.size(dims) > 0, "Values cannot be 0-dimensional.")
+        self.require(tf.equal(num_ids, num_values), "Expected {} non-empty input values, got {}", num_ids, num_values)
+        num_rows = tf.constant(declared[0] if declared else UNKNOWN, tf.int64)
+        if not gradient.has_shape:
+            self.ids_in_range(ids, num_rows)
+            return
+        given = self._grad_shape(gradient.shape, declared)
+        self.ids_in_range(ids, tf.maximum(num_rows, _resized(given, 1)[0]))
+        expected = _resized(tf.concat([[UNKNOWN], given[1:]], 0), tf.size(dims))
+        is_wrong = _differ(expected, dims) & has_declared_rows(gradient.values, declared)  # 10 comes before 11
+        self._forbid(is_wrong, "Shape mismatch: expected values dim {} to be {}, got {}", expected, dims)
+
+    def _grad_shape(self, shape: tf.Tensor, declared: Sequence[int]) -> tf.Tensor:
+        """Compare `grad_shape` with the declared shape (6, 7), and return it as a vector."""
+        is_valid = tf.equal(tf.rank(shape), 1) & tf.reduce_all(shape >= UNKNOWN)
+        self.require(is_valid, "grad_shape: expected a vector of sizes or -1, got {}", shape)
+        given = tf.reshape(shape, [-1])
+        rank = tf.constant(len(declared))
+        length = tf.size(given)
+        self.require(length >= rank, "Shape mismatch: expected shape rank at least {}, got {}", rank, length)
+        expected = tf.constant(declared, tf.int64)
+        got = _resized(given, rank)
+        self._forbid(_differ(expected, got), "Shape mismatch: expected shape dim {} to be {}, got {}", expected, got)
+        return given
+
+    def _forbid(self, is_wrong: tf.Tensor, message: str, *vectors: tf.Tensor) -> None:
+        """Require that no place is wrong. The message gets the first wrong place, and each vector's entry there."""
+        place = tf.where(is_wrong)[:1, 0]
+        figures = [place, *(tf.gather(vector, place) for vector in vectors)]
+        # Each figure has one entry or none, and its sum is a scalar either way.
+        self.require(tf.equal(tf.size(place), 0), message, *map(tf.reduce_sum, figures))
+
+
+def has_declared_rows(values: tf.Tensor, declared: Sequence[int]) -> tf.Tensor:
+    """Return whether the rows of a gradient fit the declared shape of its table."""
+    dims = _resized(tf.shape(values, tf.int64), len(declared))
+    is_wrong = _differ(tf.constant(declared[1:], tf.int64), dims[1:])
+    return (tf.rank(values) >= len(declared)) & ~tf.reduce_any(is_wrong)
+
+
+def without_static_shape(tensor: tf.Tensor) -> tf.Tensor:
+    """Hide a shape, so that a wrong one fails in our checks and not while some later operation is built."""
+    return tf.compat.v1.placeholder_with_default(tensor, None)
+
+
+def _resized(dims: tf.Tensor, length: tf.Tensor | int) -> tf.Tensor:
+    """Cut a vector of sizes to a length, or fill it up with `UNKNOWN`."""
+    return tf.pad(dims, [[0, length]], constant_values=UNKNOWN)[:length]
+
+
+def _differ(left: tf.Tensor, right: tf.Tensor) -> tf.Tensor:
+    """Return where two vectors of sizes are both known, and differ."""
+    return tf.not_equal(left, right) & (tf.minimum(left, right) > UNKNOWN)

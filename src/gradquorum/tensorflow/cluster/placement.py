@@ -1,0 +1,35 @@
+"""Which device an operation is on."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+
+import tensorflow as tf
+
+GRAPH_TARGET = "graph"
+"""The `target` that asks for stock operations on any device."""
+
+
+def is_in_cluster(device: str | None) -> bool:
+    """Tell whether a device is one that a local session does not have."""
+    spec = tf.DeviceSpec.from_string(device or "")
+    return bool(spec.job not in (None, "localhost") or spec.task or spec.replica)
+
+
+def current_device() -> str:
+    """Return the device of the next operation. A device function tells that only for an operation that is made."""
+    return str(tf.no_op(name="device_probe").device)
+
+
+def host_of(device: str) -> str:
+    """Return the CPU of a device's task."""
+    return str(tf.DeviceSpec.from_string(device).replace(device_type="CPU", device_index=0).to_string())
+
+
+@contextlib.contextmanager
+def on_device(device: str) -> Iterator[None]:
+    """Build operations on exactly this device, whatever the caller's device functions and colocations say."""
+    graph = tf.compat.v1.get_default_graph()
+    with graph.colocate_with(None, ignore_existing=True), graph.device(None), graph.device(device):
+        yield

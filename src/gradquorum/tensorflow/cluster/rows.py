@@ -1,0 +1,53 @@
+"""The arithmetic of sparse gradients. Ids are int64 `[n]` and not negative; values are `[n, *row]`."""
+
+from __future__ import annotations
+
+import tensorflow as tf
+
+
+def accumulate_dtype(dtype: tf.DType) -> tf.DType:
+    """Return the dtype in which values are summed."""
+    if dtype in (tf.float16, tf.bfloat16):
+        return tf.float32
+    return dtype
+
+
+def sum_repeats(ids: tf.Tensor, values: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
+    """Return the distinct ids in order of appearance, and the sum of the rows of each."""
+    distinct, places = tf.unique(ids)
+    return distinct, _sum_into(values, places, tf.size(distinct))
+
+
+def average_repeats(ids: tf.Tensor, values: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
+    """Return the distinct ids in order of appearance, and the mean of the rows of each."""
+    distinct, places, counts = tf.unique_with_counts(ids)
+    sums = _sum_into(values, places, tf.size(distinct))
+    column = tf.concat([[-1], tf.ones([tf.rank(values) - 1], tf.int32)], 0)
+    return distinct, sums / tf.reshape(tf.cast(counts, sums.dtype), column)
+
+
+def coalesce(ids: tf.Tensor, values: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
+    """Return the distinct ids in ascending order, and the sum of the rows of each.
+
+    A row that is not repeated keeps its bits: the sums begin at -0, because 0 + -0 is 0.
+    """
+    distinct, places = tf.unique(ids)
+    negated, order = tf.math.top_k(-distinct, tf.size(distinct))
+    places = tf.gather(tf.math.invert_permutation(order), places)
+    zeros = tf.fill(with_num_rows(values, tf.size(distinct)), tf.constant(-0.0, values.dtype))
+    length = tf.minimum(tf.size(ids, tf.int64), tf.size(values, tf.int64))  # the kernel refuses rows without numbers
+    return -negated, tf.tensor_scatter_nd_add(zeros, places[:length][:, None], values[:length])
+
+
+def with_num_rows(values: tf.Tensor, num_rows: tf.Tensor | int) -> tf.Tensor:
+    """Return the shape that the values would have with another number of rows."""
+    return tf.concat([[num_rows], tf.shape(values)[1:]], 0)
+
+
+def _sum_into(values: tf.Tensor, places: tf.Tensor, num_rows: tf.Tensor) -> tf.Tensor:
+    """Add each row to its place in the result."""
+    if not values.dtype.is_floating:
+        return tf.math.unsorted_segment_sum(values, places, num_rows)
+    # This kernel computes the same in half the CPU time, but only for floats.
+    every_row = tf.range(tf.size(places))
+    return tf.raw_ops.SparseSegmentSumGrad(grad=values, indices=places, segment_ids=every_row, output_dim0=num_rows)

@@ -1,0 +1,98 @@
+"""Where the gradients of a `SyncReplicasOptimizer` wait for the update: on the servers of their variables."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import tensorflow as tf
+
+from gradquorum.tensorflow.cluster.checks import Checks, without_static_shape
+from gradquorum.tensorflow.cluster.placement import host_of, on_device
+from gradquorum.tensorflow.cluster.rows import accumulate_dtype, average_repeats, sum_repeats
+
+Pairs = Sequence[tuple[tf.Tensor | tf.IndexedSlices, tf.Variable]]
+"""Gradients, none of them None, with their variables."""
+
+
+class StagingArea:
+    """One server's map from the ticket of a run to that run's gradients for the server's variables.
+
+    Args:
+        device: the server.
+        pairs: its variables with this worker's gradients, in the same order for all workers.
+        shared_name: the name of the map.
+    """
+
+    cleared: tf.Operation
+    """Drops the gradients that `take` has left. It is built by `take`."""
+
+    def __init__(self, device: str, pairs: Pairs, shared_name: str) -> None:
+        self.device = device
+        self._pairs = pairs
+        self._parts = [_prepare(gradient, variable) for gradient, variable in pairs]
+        self._tensors = tf.nest.flatten(self._parts)
+        self._indices = list(range(len(self._tensors)))
+        self._map = {"dtypes": [tensor.dtype for tensor in self._tensors], "shared_name": shared_name}
+
+    def put(self, ticket: tf.Tensor) -> tf.Operation:
+        """Build the operation that stores this worker's gradients."""
+        with on_device(self.device):
+            return tf.raw_ops.MapStage(key=ticket, indices=self._indices, values=self._tensors, **self._map)
+
+    def take(self, tickets: tf.Tensor) -> dict[str, tf.Tensor | tf.IndexedSlices]:
+        """Build the means of these tickets' gradients, by the names of their variables.
+
+        Each ticket must have been put, or its operation waits and cannot be cancelled.
+        """
+        with on_device(self.device):
+            runs = [tf.raw_ops.MapUnstage(key=key, indices=self._indices, **self._map) for key in tf.unstack(tickets)]
+            with tf.control_dependencies([tensors[0] for tensors in runs]):
+                self.cleared = tf.raw_ops.MapClear(**self._map)
+            by_variable = zip(*(tf.nest.pack_sequence_as(self._parts, tensors) for tensors in runs), strict=True)
+            return {
+                variable.name: _mean(gradient, variable, parts)
+                for (gradient, variable), parts in zip(self._pairs, by_variable, strict=True)
+            }
+
+
+def _prepare(gradient: tf.Tensor | tf.IndexedSlices, variable: tf.Variable) -> Sequence[tf.Tensor]:
+    """Check a gradient where it was computed. Return what crosses the network: `(ids, values)` or `(value,)`."""
+    checks = Checks(f"gradient of {variable.name}: ")
+    with on_device(host_of(gradient.device)):
+        shape = _shape_of(variable)
+        if not isinstance(gradient, tf.IndexedSlices):
+            checks.shape(gradient, shape)
+            with tf.control_dependencies(checks.passed):
+                return [tf.identity(gradient)]
+        ids = tf.cast(tf.reshape(gradient.indices, [-1]), tf.int64)
+        checks.shape(gradient.values, tf.concat([tf.shape(ids, tf.int64), shape[1:]], 0))
+        checks.ids_in_range(ids, shape[0])
+        with tf.control_dependencies(checks.passed):
+            return sum_repeats(ids, _widened(without_static_shape(gradient.values)))
+
+
+def _mean(
+    like: tf.Tensor | tf.IndexedSlices, variable: tf.Variable, parts: Sequence[Sequence[tf.Tensor]]
+) -> tf.Tensor | tf.IndexedSlices:
+    """Return the mean of several results of `_prepare`, as a gradient of the same kind and dtype as `like`."""
+    dtype = like.dtype.base_dtype
+    if not isinstance(like, tf.IndexedSlices):
+        mean = tf.add_n([_widened(value) for (value,) in parts]) / len(parts)
+        mean.set_shape(variable.shape)
+        return tf.cast(mean, dtype)
+    all_ids, all_values = zip(*parts, strict=True)
+    ids, values = average_repeats(tf.concat(all_ids, 0), tf.concat(all_values, 0))
+    values.set_shape(tf.TensorShape([None]).concatenate(variable.shape[1:]))
+    return tf.IndexedSlices(tf.cast(values, dtype), ids, _shape_of(variable))
+
+
+def _widened(values: tf.Tensor) -> tf.Tensor:
+    return tf.cast(values, accumulate_dtype(values.dtype.base_dtype))
+
+
+def _shape_of(variable: tf.Variable) -> tf.Tensor:
+    """Return the shape of a variable, without sending its values anywhere."""
+    if variable.shape.is_fully_defined():
+        return tf.constant(variable.shape.as_list(), tf.int64)
+    with on_device(variable.device):
+        return tf.shape(variable, tf.int64)
