@@ -6,7 +6,7 @@ import contextlib
 import copy
 import logging
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import IO, Any, cast
 
 import numpy as np
@@ -118,7 +118,7 @@ class _Backup:
         def restore() -> None:
             table.clear(keying, clock)
             for part in parts:
-                table.restore({name: self._read(position) for name, position in part.items()})
+                table.restore({name: read() for name, read in part.items()})
             table.num_updates = num_updates
 
         self._undo.callback(restore)
@@ -138,21 +138,23 @@ class _Backup:
         def restore() -> None:
             if (tensor.data_ptr(), tensor.shape) != (memory.data_ptr(), memory.shape):
                 tensor.data = memory
-            for piece, position in pieces:
-                old = self._read(position)
+            for piece, read in pieces:
+                old = read()
                 if not np.array_equal(old, bytes_of(piece)):  # What has not changed may be read-only.
                     piece.copy_(torch.from_numpy(old).view(piece.dtype).view(piece.shape))
 
         self._undo.callback(restore)
 
-    def _write(self, array: NDArray[Any]) -> int:
-        position = self._file.tell()
-        np.save(self._file, array)
-        return position
+    def _write(self, array: NDArray[Any]) -> Callable[[], NDArray[Any]]:
+        """Append an array to the file, and return what reads it back."""
+        position, dtype, size, shape = self._file.tell(), array.dtype, array.size, array.shape
+        array.tofile(file := self._file)
 
-    def _read(self, position: int) -> NDArray[Any]:
-        self._file.seek(position)
-        return np.asarray(np.load(self._file))
+        def read() -> NDArray[Any]:
+            file.seek(position)
+            return np.fromfile(file, dtype, size).reshape(shape)
+
+        return read
 
 
 def _refill(mapping: dict[object, object], old: dict[object, object]) -> None:

@@ -162,8 +162,8 @@ def _load(folder: str, model: nn.Module, optimizers: list[Optimizer]) -> object:
                 store_of(params).restore(folder)
         checkpoint.load_tables(destinations, folder, manifest)
         decoder.fill()
-        model_state.load(folder)
-        optimizer_states.load({id(one.weight): one.loaded_state(destinations[name]) for name, one in local.items()})
+        model_state.apply(folder)
+        optimizer_states.apply({id(one.weight): one.loaded_state(destinations[name]) for name, one in local.items()})
         for table in local.values():
             table.finish_load()
     return extra

@@ -74,10 +74,10 @@ class ModelState:
             getattr(self._saved, _compat.METADATA, {}).setdefault(name, {})["version"] = version
 
     def may_refuse(self) -> bool:
-        """Tell whether `load` may raise although `read` has not."""
+        """Tell whether `apply` may raise although `read` has not."""
         return any(custom.judges_keys(one) or custom.has_extra_state(one) for one in self._model.modules())
 
-    def load(self, folder: str) -> None:
+    def apply(self, folder: str) -> None:
         """Load what `read` has got. The members and the large tensors must have their new values."""
         try:
             # This is not strict, because a model may leave parameters out of its own `state_dict`.

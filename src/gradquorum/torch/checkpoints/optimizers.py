@@ -91,10 +91,10 @@ class OptimizerStates:
         self._saved = decoder.read(**{name: states for name, states in self.current.items() if states})
 
     def may_refuse(self) -> bool:
-        """Tell whether `load` may raise although `read` has not."""
+        """Tell whether `apply` may raise although `read` has not."""
         return bool(self._wrappers) or any(map(custom.has_own_loading, self._inner))
 
-    def load(self, columns: Mapping[int, StateDict]) -> None:
+    def apply(self, columns: Mapping[int, StateDict]) -> None:
         """Load what `read` has got, and the members' states, which are given by the `id` of their weights."""
         wrappers = self._saved.get("wrappers") or {}
         with contextlib.ExitStack() as stack:

@@ -16,6 +16,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from gradquorum.torch.pool.local.following import PostedRows
 from gradquorum.torch.pool.state import MAKE_IT_SEEN, Change, Key, ModelState
 from gradquorum.torch.pool.totals import Growth, is_metric
+from gradquorum.torch.report import ledger
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 _LARGE_TABLE = 1 << 20
@@ -62,12 +63,15 @@ class Advisor:
                     "one seed; open one pool around all epochs, or set pool.step"
                 )
             _seeds[self._model] = self._seed
+        is_first_step = not self._has_begun
         self._has_begun, self._with_gradient = True, {id(one) for one in parameters.values() if one.grad is not None}
         for name, gradient in sums.items():
             if type(gradient) is torch.Tensor and not gradient.is_sparse and gradient.numel() >= _LARGE_TABLE:
                 module = self._model.get_submodule(name.rpartition(".")[0])
                 if isinstance(module, torch.nn.Embedding | torch.nn.EmbeddingBag):
                     weight = parameters[name]
+                    if ledger.is_enabled and is_first_step:  # The optimizer's step is about to find the table.
+                        continue
                     remedy = "make it with sparse=True, or on one machine call gq.torch.sparsify(model)"
                     if module.sparse or (type(weight) is SparsifiedWeight and type(weight.waiting) is PostedRows):
                         remedy = "penalise or score only the rows of the batch"

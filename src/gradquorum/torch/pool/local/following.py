@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import pickle
 from typing import Any, cast
 
 import numpy as np
@@ -14,6 +13,7 @@ from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, Floa
 from gradquorum.core.errors import ClosedError
 from gradquorum.core.system.board import Board
 from gradquorum.core.system.locks import new_rlock
+from gradquorum.pool.pickling import decode, encode
 from gradquorum.tables.share import slices
 from gradquorum.torch.pool.local.memory import shared_tensor
 from gradquorum.torch.weights.waiting import WaitingRows, Watched
@@ -51,7 +51,7 @@ class PostedRows(WaitingRows):
         waiting.__class__ = cls
 
     def begin(self, table: AdamTable, backlog: Backlog) -> None:
-        self._note = pickle.dumps((_identity(table.weight), self.places))
+        self._note = encode((_identity(table.weight), self.places))
         super().begin(table, backlog)
 
     def step(self, step: AdamStep, ids: NDArray[np.int64], values: Floats) -> bool:
@@ -115,7 +115,7 @@ class FollowedRows(WaitingRows):
         if not note:
             return None
         if note != self._mapped_note:
-            identity, places = pickle.loads(note)
+            identity, places = decode(note)
             if identity != _identity(self._weight):
                 return None
             self._chiefs = map_waiting(places)
