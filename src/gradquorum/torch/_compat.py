@@ -104,6 +104,8 @@ _lazy_clone = _function("_lazy_clone", "sparsify")
 
 def is_allocated_by_pytorch(tensor: Tensor) -> bool:
     """Tell whether a plain tensor's memory is not that of a NumPy array, of a file, or shared between processes."""
+    if tensor.is_shared():  # After `share_memory_` a storage still calls itself resizable.
+        return False
     if tensor.untyped_storage().resizable():
         return True
     try:
@@ -164,6 +166,10 @@ version_of: Callable[[Tensor], int] = _attribute("_version", "keyed tables, repl
 """Returns the number of a tensor's changes in place."""
 are_transforms_active: Callable[[], bool] = _function("_C._are_functorch_transforms_active", "fuse and sparsify")
 """Tells whether this code runs under `torch.func`."""
+RUN_BACKWARD = "_engine_run_backward"
+"""The function of `torch.autograd` behind `backward` and `grad`, which `enable` wraps."""
+revive: Callable[[Tensor], None] = _function("Tensor._fix_weakref", "enable")
+"""Older releases need this call for a tensor that only C++ held when it was taken from a weak reference."""
 _hooks_before = _attribute("_backward_hooks", _SUBCLASSES)
 _hooks_after = _attribute("_post_accumulate_grad_hooks", _SUBCLASSES)
 

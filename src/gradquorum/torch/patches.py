@@ -17,10 +17,12 @@ class Patches(ExitStack):
 
     def wrap(self, owner: object, name: str, around: Function) -> None:
         """Turn each call of a module's function or a class's method into ``around(original, *arguments)``."""
-        stored, original = vars(owner)[name], getattr(owner, name)
-        wrapper: object = _wrapped(original, around)
-        if isinstance(stored, staticmethod):
-            wrapper = staticmethod(_wrapped(original, around))
+        wrapper = _wrapped(getattr(owner, name), around)
+        self.replace(owner, name, staticmethod(wrapper) if isinstance(vars(owner)[name], staticmethod) else wrapper)
+
+    def replace(self, owner: object, name: str, wrapper: object) -> None:
+        """Set an attribute of a module or a class."""
+        stored = vars(owner)[name]
         setattr(owner, name, wrapper)
 
         @self.callback

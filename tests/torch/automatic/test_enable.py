@@ -4,6 +4,7 @@ import copy
 import gc
 import inspect
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -222,3 +223,25 @@ def test_in_a_pool_with_a_checkpoint(optim, tmp_path):
         return model.state_dict()
 
     assert check_same(program)[0].num_quick_steps == 5 + 4 + 4
+
+
+def test_new_optimizers_of_a_known_model_cost_no_further_search(monkeypatch):
+    searches, search = [], gc.get_objects
+    monkeypatch.setattr(gc, "get_objects", lambda generation: searches.append(1) or search())
+    gqt.enable(quiet=True)
+    model = make(sparse=True)
+    for _ in range(3):
+        train(model, torch.optim.SGD(model.parameters()), 1)
+    assert len(searches) == 1 and quick_steps() == {"0.weight": 3}
+
+
+def test_table_stays_plain_while_several_threads_step_it():
+    gqt.enable(quiet=True)
+    model = make()
+    optimizer = torch.optim.Adam(model.parameters())
+    with ThreadPoolExecutor(1) as other:
+        other.submit(train, model, optimizer, 2).result()
+        train(model, optimizer)
+    assert type(model[0].weight) is nn.Parameter and "several threads step it" in str(gqt.explain())
+    train(model, optimizer)
+    assert quick_steps() == {"0.weight": 4}

@@ -112,13 +112,14 @@ class Training:
 class Program:
     """Our training and PyTorch's, on the same batches."""
 
-    def __init__(self, setup, seed, folder, num_workers):
+    def __init__(self, setup, seed, folder, num_workers, optim):
+        self.optim = optim
         self.setup = setup
         self.folder = folder
         self.num_workers = num_workers
         self.random = random.Random(seed)
         self.history = []
-        self.ours = Training(setup, gqt.optim, seed)
+        self.ours = Training(setup, optim, seed)
         plain_table = {"sparsified": "plain", "keyed": "sparse"}.get(setup.table, setup.table)
         self.plain = Training(setup._replace(table=plain_table), torch.optim, seed)
 
@@ -150,9 +151,9 @@ class Program:
 
 
 @contextlib.contextmanager
-def running(setup, seed, folder, num_workers=0):
+def running(setup, seed, folder, num_workers=0, optim=gqt.optim):
     """Yield a program that has made some steps. Afterwards check its rows, and say how a failure came about."""
-    program = Program(setup, seed, folder, num_workers)
+    program = Program(setup, seed, folder, num_workers, optim)
     try:
         program.check_rows_wait()
         yield program
@@ -205,7 +206,7 @@ def _load_states(owners, states):
 
 def save(saver, program):
     """Go on with the training that was saved, and return another that has loaded it."""
-    loaded = Training(program.setup, gqt.optim, seed=-1)
+    loaded = Training(program.setup, program.optim, seed=-1)
     saver(program.ours, program.folder)(loaded)
     program.check_serves(loaded.model)
     return loaded
@@ -225,7 +226,7 @@ def roll_back(saver, program):
 
 def resume_from_live_states(program):
     """The new optimizers adopt the very tensors of the old ones."""
-    loaded = Training(program.setup, gqt.optim, seed=-1)
+    loaded = Training(program.setup, program.optim, seed=-1)
     loaded.model.load_state_dict(program.ours.model.state_dict())
     _load_states(loaded.optimizers, [one.state_dict() for one in program.ours.optimizers])
     program.ours.close_pool()

@@ -64,3 +64,9 @@ def test_random_programs_see_no_difference(repeats):
                 )
         both.finish()
     assert sum(waited) > len(waited) / 3
+
+
+def test_rows_do_not_wait_in_memory_that_other_processes_share(both):
+    both.do("model.share_memory(); None")
+    both.train()
+    assert not both.is_waiting

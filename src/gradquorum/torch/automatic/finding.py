@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import functools
 import gc
 import itertools
+import weakref
 from collections.abc import Sequence
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -19,6 +20,9 @@ _CONTAINERS = nn.Module, nn.ModuleDict, nn.ModuleList, nn.ParameterDict, nn.Para
 
 Owner = tuple[nn.Module, str]
 """A module, and the name under which it has a parameter or another module."""
+
+_found_modules: list[weakref.ref[nn.Module]] = []
+"""The result of the last search, for programs that make many optimizers for one model."""
 
 
 def find_tables(matrices: Sequence[Tensor]) -> dict[int, str | None]:
@@ -36,7 +40,7 @@ def find_tables(matrices: Sequence[Tensor]) -> dict[int, str | None]:
         names[id(weight)] = None
         is_mostly_zeros = num_touched < len(weight) / 2
         if is_mostly_zeros or weight.numel() >= _WORTH_A_SEARCH:
-            owners = [module for module, _ in modules.owners_of(weight)]
+            owners = [module for module, _ in modules.find_owners(weight)]
             is_embedding = any(isinstance(one, EMBEDDINGS) for one in owners)
             is_in_layer = any(map(_is_other_layer, owners))
             if is_embedding + is_mostly_zeros + (not is_in_layer) >= 2:
@@ -46,7 +50,8 @@ def find_tables(matrices: Sequence[Tensor]) -> dict[int, str | None]:
 
 def _count_touched(weight: Tensor) -> int:
     grad = weight.grad
-    assert grad is not None
+    if grad is None:  # Another thread has just taken it.
+        return 0
     if grad.is_sparse:
         return 1  # Its layout says that it has few rows.
     return int(torch.count_nonzero(torch.linalg.vector_norm(grad.detach(), 1, dim=1)))
@@ -61,28 +66,44 @@ def _is_other_layer(module: nn.Module) -> bool:
 class _Modules:
     """All modules of the process. The search for them takes some tens of milliseconds, so it waits until it must."""
 
-    @functools.cached_property
-    def _owners(self) -> dict[int, list[Owner]]:
-        owners: dict[int, list[Owner]] = {}
-        for module in _all_modules():
-            for name, member in _compat.own_members(module):
-                owners.setdefault(id(member), []).append((module, name))
-        return owners
+    def __init__(self) -> None:
+        self._owners: dict[int, list[Owner]] = {}
+        self._has_searched = False
 
-    def owners_of(self, member: object) -> list[Owner]:
-        return self._owners.get(id(member), [])
+    def find_owners(self, weight: Tensor) -> list[Owner]:
+        """Return the modules that have a parameter. Search only if none of the known ones has it."""
+        self._owners = self._owners or _known_owners()
+        if id(weight) not in self._owners and not self._has_searched:
+            self._has_searched = True
+            _found_modules[:] = map(weakref.ref, _all_modules())
+            self._owners = _known_owners()
+        return self._owners.get(id(weight), [])
 
     def name_of(self, weight: Tensor) -> str:
         """Return the path to a parameter from an outermost module."""
         path: dict[int, str] = {}
         member: object = weight
-        while owners := [owner for owner in self.owners_of(member) if id(owner[0]) not in path]:
+        while owners := [owner for owner in self._owners.get(id(member), []) if id(owner[0]) not in path]:
             member, name = min(owners, key=lambda owner: owner[1])
             path[id(member)] = name
         return ".".join(reversed(path.values()))
 
 
+def _known_owners() -> dict[int, list[Owner]]:
+    owners: dict[int, list[Owner]] = {}
+    for reference in _found_modules.copy():
+        if (module := reference()) is not None:
+            for name, member in _compat.own_members(module):
+                owners.setdefault(id(member), []).append((module, name))
+    return owners
+
+
 def _all_modules() -> list[nn.Module]:
+    objects: list[Any] = []
+    fill = map(objects.extend, map(gc.get_objects, [None]))
+    pick = itertools.compress(objects, map(nn.Module.__subclasscheck__, map(type, objects)))
+    # The list holds itself, so it would keep every graph and gradient alive until the next collection.
+    empty = map(list.clear, [objects])
     # No Python code runs while all objects are listed. Otherwise a thread that is building a tuple could fail.
-    objects, same = itertools.tee(itertools.chain.from_iterable(map(gc.get_objects, [None])))
-    return list(itertools.compress(objects, map(nn.Module.__subclasscheck__, map(type, same))))
+    found = list(itertools.chain(fill, pick, empty))
+    return [module for module in found if module is not None]

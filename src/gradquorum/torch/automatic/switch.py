@@ -18,6 +18,7 @@ from torch.optim.sgd import SGD
 from torch.optim.sparse_adam import SparseAdam
 
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.system.locks import new_rlock
 from gradquorum.torch.automatic.closing import report_at_exit
 from gradquorum.torch.patches import Function, Patches
 from gradquorum.torch.report import ledger
@@ -40,6 +41,7 @@ class _Switch:
         """The argument of `enable`, or None while it is off."""
         self._patches = Patches()
         self._takeover: Takeover | None = None
+        self._loading = new_rlock()
 
     def set(self, defers: bool | None) -> None:
         if defers is self.defers:
@@ -83,7 +85,8 @@ class _Switch:
             try:
                 from gradquorum.torch.automatic.takeover import Takeover
 
-                self._takeover = Takeover(self._patches, LARGE, defers=bool(self.defers))
+                with self._loading:  # Threads may come to their first steps together.
+                    self._takeover = self._takeover or Takeover(self._patches, LARGE, defers=bool(self.defers))
             except Exception as error:
                 _logger.warning("gradquorum could not be switched on, and the program runs without it: %s", error)
                 self.set(None)

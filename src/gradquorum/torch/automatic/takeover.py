@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import weakref
 from collections.abc import Callable, Sequence
 
@@ -13,14 +14,18 @@ from torch.optim import Optimizer
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.torch import _compat
 from gradquorum.torch.automatic.adoption import AdoptedTables
+from gradquorum.torch.automatic.claims import Claims
 from gradquorum.torch.automatic.finding import find_tables
 from gradquorum.torch.patches import Function, Patches
 from gradquorum.torch.report import ledger
 from gradquorum.torch.steps.adam import AdamStepper
 from gradquorum.torch.steps.arrays import is_covered
 from gradquorum.torch.steps.rows import AdagradStepper, SGDStepper, SparseAdamStepper
-from gradquorum.torch.steps.stepper import AbstractStepper, Action, Group, with_groups
+from gradquorum.torch.steps.stepper import AbstractStepper, Group, with_groups
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
+
+Table = tuple[Group, Tensor, str]
+"""A table with its group and its name."""
 
 _STEPPERS: dict[str, type[AbstractStepper]] = {
     "Adam": AdamStepper,
@@ -39,6 +44,7 @@ class Takeover:
     def __init__(self, patches: Patches, min_size: int, *, defers: bool) -> None:
         self._min_size = min_size
         self._adopted = AdoptedTables(patches, defers)
+        self._claims = Claims()
         self._names: weakref.WeakKeyDictionary[Optimizer, dict[int, str | None]] = weakref.WeakKeyDictionary()
         """For each optimizer, what `find_tables` has said of its parameters."""
 
@@ -54,33 +60,41 @@ class Takeover:
             with torch.enable_grad():
                 loss = closure()
         stepper = _STEPPERS[kind.__name__](optimizer, lambda groups: original(with_groups(kind, optimizer, groups)))
-        actions = self._prepare(kind.__name__, stepper)
-        if not actions:
+        if not self._with_tables(stepper, lambda tables: self._try_step(kind.__name__, stepper, tables)):
             original(optimizer)
-        for action in actions:
-            action()
         return loss
 
-    def _prepare(self, kind: str, stepper: AbstractStepper) -> list[Action]:
-        """Return the parts of our step, or none to leave all of it to PyTorch."""
+    def _try_step(self, kind: str, stepper: AbstractStepper, tables: list[Table]) -> bool:
+        """Make our step, or return False to leave all of it to PyTorch."""
         groups = stepper.optimizer.param_groups
-        if not _has_right_layouts(kind, groups) or not self.take_tables(stepper):
-            return []
+        if not tables or not _has_right_layouts(kind, groups) or not self._take_all(stepper, tables):
+            return False
         if kind == "SparseAdam":  # Only our class has this option.
             groups = [{**group, "weight_decay": 0} for group in groups]
         try:
-            return stepper.prepare(groups)
+            actions = stepper.prepare(groups)
         except InvalidArgumentError:
-            return []
+            return False
+        for action in actions:
+            action()
+        return True
 
-    def take_tables(self, stepper: AbstractStepper) -> bool:
-        """Make an optimizer's tables ready for a step. Return whether it has one on which our step gains."""
-        gains = [self._take(stepper, *table) for table in self._tables(stepper.optimizer)]
+    def take_tables(self, stepper: AbstractStepper) -> None:
+        """Make the tables of one of our own optimizers ready for its step."""
+        self._with_tables(stepper, lambda tables: self._take_all(stepper, tables))
+
+    def _with_tables(self, stepper: AbstractStepper, use: Callable[[list[Table]], bool]) -> bool:
+        tables = self._tables(stepper.optimizer)
+        return self._claims.run(stepper.optimizer, [weight for _, weight, _ in tables], lambda: use(tables))
+
+    def _take_all(self, stepper: AbstractStepper, tables: list[Table]) -> bool:
+        """Make tables ready for a step. Return whether our step gains on one."""
+        gains = [self._take(stepper, *table) for table in tables]
         return any(gains)
 
-    def _tables(self, optimizer: Optimizer) -> list[tuple[Group, Tensor, str]]:
-        """Return the tables that have a gradient, each with its group and its name."""
-        tables: list[tuple[Group, Tensor, str]] = []
+    def _tables(self, optimizer: Optimizer) -> list[Table]:
+        """Return the tables that are sparsified or have a gradient."""
+        tables: list[Table] = []
         plain = []
         for group in optimizer.param_groups:
             for one in group["params"]:
@@ -104,10 +118,10 @@ class Takeover:
         obstacle = stepper.why_uncovered(group)
         if obstacle is None and not is_covered(weight, []):
             obstacle = "its dtype, its device or its layout needs PyTorch's own code"
-        assert weight.grad is not None
-        if obstacle is None and weight.grad.is_sparse and not isinstance(stepper, AdamStepper):
-            ledger.count_quick_step(name, weight.shape, _count_distinct(weight.grad))
-        elif reason := obstacle or self._adopted.adopt(weight, name):
+        grad = weight.grad
+        if obstacle is None and grad is not None and grad.is_sparse and not isinstance(stepper, AdamStepper):
+            ledger.count_quick_step(name, weight.shape, _count_distinct(grad))
+        elif reason := obstacle or self._claims.why_stay_plain(weight) or self._adopted.adopt(weight, name):
             ledger.count_slow_step(name, weight.shape, reason)
         return obstacle is None
 
@@ -117,7 +131,8 @@ def _steps_like(kind: type[Optimizer], optimizer: Optimizer) -> bool:
     subclass = type(optimizer)
     if hasattr(subclass, "_stepper_class") or "param_groups" not in vars(optimizer) or subclass.__hash__ is None:
         return False
-    return getattr(subclass, _compat.GROUP_METHOD, None) is getattr(kind, _compat.GROUP_METHOD, None)
+    own, inherited = (getattr(one, _compat.GROUP_METHOD, kind.step) for one in (subclass, kind))
+    return own is inherited or inspect.unwrap(own) is inspect.unwrap(inherited)  # The compiler wraps it in each class.
 
 
 def _has_right_layouts(kind: str, groups: Sequence[Group]) -> bool:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import functools
 import logging
+import threading
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import torch
@@ -32,20 +32,27 @@ def find_fault() -> str | None:
     """Return why no table can be sparsified in this process and what to do, or None if all is well."""
     if engine_name != "native":
         return "gradquorum has no native engine; install it again, with a C++ compiler"
+    causes: list[str | None] = []
     try:
         close_bypasses()
-        # A new thread has none of the caller's modes, such as `no_grad` or a default device.
-        with ThreadPoolExecutor(1) as thread:
-            cause = thread.submit(_first_wrong_assumption).result()
+        # A new thread has none of the caller's modes, such as `no_grad` or a default device. An executor would refuse
+        # to start one after the main thread has ended.
+        thread = threading.Thread(target=lambda: causes.append(_first_wrong_assumption()))
+        thread.start()
+        thread.join()
     except Exception as error:
-        cause = f"{type(error).__name__}: {error}"
+        causes.append(f"{type(error).__name__}: {error}")
+    cause = causes[0]
     if cause is None:
         return None
     return f"PyTorch {torch.__version__} fails our check ({cause}); upgrade gradquorum, or install an earlier PyTorch"
 
 
 def _first_wrong_assumption() -> str | None:
-    return next((f"expected that {what}" for what, holds in _assumptions() if not holds), None)
+    try:
+        return next((f"expected that {what}" for what, holds in _assumptions() if not holds), None)
+    except Exception as error:
+        return f"{type(error).__name__}: {error}"
 
 
 def _assumptions() -> Iterator[tuple[str, bool]]:
@@ -62,10 +69,13 @@ def _assumptions() -> Iterator[tuple[str, bool]]:
     weight = table.weight
     hooked: list[Tensor] = []
     weight.register_hook(hooked.append)
+    edge = torch.autograd.graph.get_gradient_edge(weight)
+    yield "a kept accumulator is noticed", is_held_by_pytorch(weight)
+    del edge
     make_sparsified(weight)
     yield "a parameter can change its class", type(weight) is SparsifiedWeight
     assert isinstance(weight, SparsifiedWeight)
-    table(torch.tensor([1], device="cpu")).sum().backward()
+    table.forward(torch.tensor([1], device="cpu")).sum().backward()  # A call would run the hooks for all modules.
     yield "a lookup gives a gradient of rows", has_rows(weight.grad)
     yield "hooks outlast a change of class", len(hooked) == 1
 

@@ -1,0 +1,57 @@
+"""A program that ran without us runs under `enable`, with the same results up to rounding and no new warnings.
+
+One process runs all programs without us, and another runs them with us. `recorder.py` can also run a single one.
+"""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+torch = pytest.importorskip("torch")
+recorder = pytest.importorskip("tests.torch.automatic.recorder")
+
+pytestmark = pytest.mark.slow
+
+WITHOUT_THE_LONGEST = "^(?!onnx|random_lines_[1-9]|fully_shard)"
+
+
+def run_python(*arguments, folder):
+    environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[3]), "GLOO_SOCKET_IFNAME": "lo"}
+    command = [sys.executable, "-X", "faulthandler", *arguments]
+    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=280)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("pattern", [WITHOUT_THE_LONGEST, pytest.param("", marks=pytest.mark.soak)], ids=["ci", "all"])
+def test_programs_see_the_same_in_no_more_memory_and_disable_restores_pytorch(pattern, tmp_path, subtests):
+    """It is one test, because each worker of pytest would start the processes of a fixture again."""
+    pytest.importorskip("onnxruntime")
+    folders = [tmp_path / side for side in ("plain", "enabled")]
+    for folder in folders:
+        folder.mkdir()
+        run_python("-m", recorder.__name__, folder.name, pattern, folder=folder)
+
+    def records(name):
+        plain, enabled = (torch.load(folder / f"{name}.pt") for folder in folders)
+        assert plain["error"] is None, plain["error"]
+        assert enabled["error"] is None, enabled["error"]
+        assert set(enabled["warnings"]) <= set(plain["warnings"])
+        assert enabled["num_quick_steps"] or name in recorder.unedited.DECLINED
+        return plain["seen"], enabled["seen"]
+
+    for name in filter(re.compile(pattern).search, recorder.unedited.PROGRAMS):
+        with subtests.test(name):
+            expected, seen = records(name)
+            tolerance = 1e-7 if name.startswith("random") else 1e-5  # Those are in float64.
+            torch.testing.assert_close(seen, expected, rtol=tolerance, atol=tolerance, equal_nan=True)
+    for name in "peak_Adam", "peak_Adagrad", "peak_SGD":
+        with subtests.test(name):
+            (plain_mib, *_), (enabled_mib, *_) = records(name)
+            assert enabled_mib < plain_mib + 4  # That is a tenth of the table.
+    during, after = torch.load(tmp_path / "enabled/changes.pt")
+    assert "swap_tensors" in during and after == []
