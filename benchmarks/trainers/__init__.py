@@ -1,0 +1,1 @@
+"""Whole trainings in other libraries' own loops, which know nothing of gradquorum."""

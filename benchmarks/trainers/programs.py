@@ -1,0 +1,226 @@
+"""One training for each library, with the library's default optimizer unless it says otherwise.
+
+Each function imports, makes the data, and returns the part that is timed. That part trains, validates after each
+epoch, writes checkpoints into the current folder, and returns some losses and metrics.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple
+from unittest import mock
+
+import numpy as np
+
+from benchmarks.trainers.data import NUM_EPOCHS, Size, clicks, texts, tokenizer
+
+Training = Callable[[], list[float]]
+
+FIELDS = ("user", "item")
+NUM_RANKED = 4
+"""pykeen and RecBole rank all rows for each held-out example, so they get only this many."""
+
+
+def recbole_bpr(size: Size) -> Training:
+    # This release needs names that NumPy 2 has dropped, and it pickles its settings into its checkpoints.
+    vars(np).update(float_=np.float64, complex_=np.complex128, unicode_=np.str_)
+    os.environ["TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD"] = "1"
+    from recbole.config import Config
+    from recbole.data import create_dataset, data_preparation
+    from recbole.model.general_recommender import BPR
+    from recbole.trainer import Trainer
+
+    pairs, _ = clicks(size)
+    parts = {"train": pairs[: size.num_training], "valid": pairs[-NUM_RANKED:], "test": pairs[-NUM_RANKED:]}
+    files = {f"{name}.inter": ["user_id:token,item_id:token", *(f"{u},{i}" for u, i in parts[name])] for name in parts}
+    files |= {field: [f"{field}_id:token", *map(str, range(size.num_rows))] for field in FIELDS}
+    Path("clicks").mkdir()
+    for suffix, lines in files.items():
+        Path(f"clicks/clicks.{suffix}").write_text("\n".join(lines))
+    settings = {
+        "data_path": ".",
+        "field_separator": ",",
+        "load_col": None,
+        "benchmark_filename": list(parts),
+        "embedding_size": size.width,
+        "train_batch_size": size.batch_size,
+        "epochs": NUM_EPOCHS,
+        "gpu_id": "",
+    }
+    config = Config("BPR", "clicks", config_dict=settings)
+    dataset = create_dataset(config)
+    training, held_out, _ = data_preparation(config, dataset)
+    trainer = Trainer(config, BPR(config, dataset))
+
+    def train() -> list[float]:
+        score, _ = trainer.fit(training, held_out)
+        return [*trainer.train_loss_dict.values(), score]
+
+    return train
+
+
+def pykeen_transe(size: Size) -> Training:
+    """TransE normalizes all rows after each step. The pipeline builds the model, so that is timed, too."""
+    import torch
+    from pykeen.pipeline import pipeline
+    from pykeen.triples import CoreTriplesFactory
+
+    pairs, labels = clicks(size)
+    triples = torch.from_numpy(np.insert(pairs, 1, labels, axis=1))
+    training = CoreTriplesFactory(triples[: size.num_training], size.num_rows, 2)
+    held_out = CoreTriplesFactory(triples[-NUM_RANKED:], size.num_rows, 2)
+
+    def train() -> list[float]:
+        result = pipeline(
+            training=training,
+            validation=held_out,
+            testing=held_out,
+            model="TransE",
+            model_kwargs={"embedding_dim": size.width},
+            training_kwargs={"num_epochs": NUM_EPOCHS, "batch_size": size.batch_size},
+            stopper="early",
+            stopper_kwargs={"frequency": 1},
+            random_seed=0,
+        )
+        return [*result.losses, result.get_metric("mean_rank")]
+
+    return train
+
+
+def skorch_classifier(size: Size) -> Training:
+    """Users and items share one table. The optimizer is Adam, where skorch's default is SGD."""
+    import torch
+    from skorch import NeuralNetBinaryClassifier
+    from skorch.callbacks import Checkpoint
+    from skorch.dataset import ValidSplit
+    from torch import nn
+
+    pairs, labels = clicks(size)
+    layers = nn.Flatten(), nn.Linear(2 * size.width, 64), nn.ReLU(), nn.Linear(64, 1)
+    net = NeuralNetBinaryClassifier(
+        nn.Sequential(nn.Embedding(size.num_rows, size.width), *layers),
+        optimizer=torch.optim.Adam,
+        max_epochs=NUM_EPOCHS,
+        batch_size=size.batch_size,
+        train_split=ValidSplit([np.split(np.arange(size.num_examples), [size.num_training])]),
+        callbacks=[Checkpoint(monitor=None)],
+    )
+    return lambda: list(net.fit(pairs, labels).history[-1, ("train_loss", "valid_loss")])
+
+
+def model2vec_classifier(size: Size) -> Training:
+    """It keeps the best epoch in memory, so the program saves the model at the end."""
+    import torch
+    from model2vec import StaticModel
+    from model2vec.train import StaticModelForClassification
+
+    documents, _, topics = texts(size)
+    vectors = torch.randn(size.num_rows, size.width).numpy() / 10
+    model = StaticModelForClassification.from_static_model(model=StaticModel(vectors, tokenizer(size)))
+    num_held_out = size.num_examples - size.num_training
+
+    def train() -> list[float]:
+        model.fit(documents, topics, batch_size=size.batch_size, max_epochs=NUM_EPOCHS, test_size=num_held_out)
+        torch.save(model.state_dict(), "model.pt")
+        return model.predict_proba(documents[:4]).max(1).tolist()
+
+    return train
+
+
+def static_sentences(size: Size) -> Training:
+    """Its default optimizer is a fused AdamW already."""
+    import sentence_transformers as st
+    from datasets import Dataset
+    from sentence_transformers.sentence_transformer import losses, modules
+
+    documents, queries, _ = texts(size)
+    data = Dataset.from_dict({"query": queries, "document": documents})
+    model = st.SentenceTransformer(modules=[modules.StaticEmbedding(tokenizer(size), embedding_dim=size.width)])
+    trainer = st.SentenceTransformerTrainer(
+        model,
+        st.SentenceTransformerTrainingArguments(
+            "checkpoints",
+            num_train_epochs=NUM_EPOCHS,
+            learning_rate=0.05,
+            per_device_train_batch_size=size.batch_size,
+            per_device_eval_batch_size=size.batch_size,
+            eval_strategy="epoch",
+            save_strategy="epoch",
+            report_to=[],
+        ),
+        train_dataset=data.take(size.num_training),
+        eval_dataset=data.skip(size.num_training),
+        loss=losses.MultipleNegativesRankingLoss(model),
+    )
+    return lambda: [trainer.train().training_loss, trainer.evaluate()["eval_loss"]]
+
+
+def rechub_deepfm(size: Size) -> Training:
+    """Its Adam has a weight decay, which moves every row in every step. It saves once, at the end."""
+    from torch.utils.data import DataLoader
+    from torch_rechub.basic.features import SparseFeature
+    from torch_rechub.models.ranking import DeepFM
+    from torch_rechub.trainers import CTRTrainer
+
+    examples = [({"user": user, "item": item}, label) for (user, item), label in zip(*clicks(size), strict=True)]
+    training = DataLoader(examples[: size.num_training], size.batch_size, shuffle=True)
+    held_out = DataLoader(examples[size.num_training :], size.batch_size)
+    features = [SparseFeature(field, size.num_rows, size.width) for field in FIELDS]
+    trainer = CTRTrainer(DeepFM(features, features, {"dims": [256, 128]}), n_epoch=NUM_EPOCHS)
+
+    def train() -> list[float]:
+        trainer.fit(training, held_out)
+        return [trainer.evaluate(trainer.model, held_out)]
+
+    return train
+
+
+def deepctr_deepfm(size: Size) -> Training:
+    """Its loss has a penalty on each whole table. It has no default optimizer, and gets Adam."""
+    sys.modules["deepctr_torch.utils"] = mock.Mock()  # All that this module does is to ask PyPI for updates.
+    from deepctr_torch.callbacks import ModelCheckpoint
+    from deepctr_torch.inputs import SparseFeat
+    from deepctr_torch.models import DeepFM
+
+    pairs, labels = clicks(size)
+    features = [SparseFeat(field, size.num_rows, size.width) for field in FIELDS]
+    model = DeepFM(features, features)
+    model.compile("adam", "binary_crossentropy", metrics=["logloss"])
+
+    def train() -> list[float]:
+        history = model.fit(
+            list(pairs[: size.num_training].T),
+            labels[: size.num_training],
+            batch_size=size.batch_size,
+            epochs=NUM_EPOCHS,
+            validation_data=(list(pairs[size.num_training :].T), labels[size.num_training :]),
+            callbacks=[ModelCheckpoint("model.pt")],
+        ).history
+        return history["loss"] + history["val_logloss"]
+
+    return train
+
+
+class Program(NamedTuple):
+    model: str
+    prepare: Callable[[Size], Training]
+    width: int
+    batch_size: int
+    num_steps: tuple[int, int]
+    """For each of `NUM_ROWS`. They are as many as the time of the whole benchmark allows."""
+
+
+NUM_ROWS = (82_000, 820_000)
+PROGRAMS = {
+    "recbole": Program("BPR", recbole_bpr, 64, 2048, (100, 30)),
+    "pykeen": Program("TransE", pykeen_transe, 50, 256, (200, 40)),
+    "skorch": Program("classifier", skorch_classifier, 32, 128, (300, 80)),
+    "model2vec": Program("classifier", model2vec_classifier, 64, 32, (200, 50)),
+    "sentence-transformers": Program("static", static_sentences, 64, 256, (140, 50)),
+    "torch-rechub": Program("DeepFM", rechub_deepfm, 16, 256, (200, 50)),
+    "deepctr-torch": Program("DeepFM", deepctr_deepfm, 4, 256, (200, 80)),
+}
+"""By the name of the library's package."""
