@@ -27,6 +27,12 @@ def arguments_of(program, step):
     return [np.array(step["ids"], np.int64), values, None if shape is None else np.array(shape, np.int64)]
 
 
+def classes_on(gqtf, target):
+    """Return both accumulator classes, with a target filled in."""
+    kinds = gqtf.SparseConditionalAccumulator, gqtf.ConditionalAccumulator
+    return types.SimpleNamespace(**{kind.__name__: functools.partial(kind, target=target) for kind in kinds})
+
+
 class _Facade:
     """What all modes share: no receipts, so a gradient was accepted if it has been counted."""
 
@@ -159,9 +165,7 @@ class ServerGraphs(FacadeGraphs):
     """A graph for each program: what is on a server does not begin anew with a session."""
 
     def __init__(self, tf, gqtf, target):
-        kinds = gqtf.SparseConditionalAccumulator, gqtf.ConditionalAccumulator
-        classes = {kind.__name__: functools.partial(kind, target=target) for kind in kinds}
-        super().__init__(tf, types.SimpleNamespace(**classes))
+        super().__init__(tf, classes_on(gqtf, target))
 
     def adapter(self, program):
         self._graphs.clear()

@@ -19,9 +19,9 @@ ROOT = Path(__file__).parents[2]
 pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
 
-def run(name):
+def run(name, *arguments):
     environment = {**os.environ, "TF_CPP_MIN_LOG_LEVEL": "3", "CUDA_VISIBLE_DEVICES": "-1"}
-    command = [sys.executable, str(ROOT / "examples" / name)]
+    command = [sys.executable, str(ROOT / "examples" / name), *arguments]
     done = subprocess.run(command, capture_output=True, text=True, timeout=110, env=environment, check=False)
     assert done.returncode == 0, done.stderr
     return done.stdout
@@ -39,6 +39,13 @@ def test_tensorflow_accumulation():
     assert re.fullmatch(
         r"(step \d: \d\d rows of 100000 held, taken and updated\n){3}", run("tensorflow_accumulation.py")
     )
+
+
+@pytest.mark.usefixtures("tf")
+def test_tensorflow_cluster(tmp_path):
+    output = run("tensorflow_cluster.py", "--steps=60", f"--checkpoints={tmp_path}")
+    assert float(re.search(r"held-out accuracy (\d\.\d+)", output)[1]) > 0.7
+    assert (tmp_path / "checkpoint").exists()
 
 
 @pytest.mark.usefixtures("gqtf")

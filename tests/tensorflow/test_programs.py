@@ -5,10 +5,25 @@ import pytest
 
 from tests.parity.conftest import CHUNK
 from tests.parity.replay import differences
-from tests.tensorflow.adapters import EagerFacade, FacadeGraphs, FunctionFacade, ServerGraphs, arguments_of, entry_of
+from tests.tensorflow.adapters import (
+    EagerFacade,
+    FacadeGraphs,
+    FunctionFacade,
+    ServerGraphs,
+    arguments_of,
+    classes_on,
+    entry_of,
+)
 
 SEED = 11
-MODES = (("eager", 156), ("function", 48), ("graph", 156), ("function over a server", 12), ("graph over a server", 48))
+MODES = (
+    ("eager", 156),
+    ("function", 48),
+    ("graph", 156),
+    ("function over a server", 12),
+    ("graph over a server", 48),
+    ("stock operations", 36),
+)
 """With the number of programs, each in several configurations."""
 
 pytestmark = [
@@ -29,13 +44,15 @@ def adapters(tf, gqtf, server):
         "graph": facade_graphs.adapter,
         "function over a server": lambda program: FunctionFacade(tf, gqtf, program, server.address),
         "graph over a server": server_graphs.adapter,
+        "stock operations": FacadeGraphs(tf, classes_on(gqtf, "graph")).adapter,
     }
 
 
 @pytest.mark.parametrize(
     ("mode", "start"),
     [(mode, start) for mode, count in MODES
-     for start in range(0, count, CHUNK)],
+     for start in range(0, count, CHUNK)]
+    + [pytest.param("stock operations", start, marks=pytest.mark.soak) for start in range(36, 156, CHUNK)],
 )  # fmt: skip
 def test_programs_in_each_mode_give_the_same_bits(mode, start, live, adapters):
     live.check_chunk(start, adapters[mode])

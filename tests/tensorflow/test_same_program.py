@@ -1,6 +1,5 @@
 """Programs written for TensorFlow's class, run on it and, with the import changed, on ours."""
 
-import functools
 import re
 import threading
 import types
@@ -9,6 +8,7 @@ import numpy as np
 import pytest
 
 from tests.support import TIMEOUT
+from tests.tensorflow.adapters import classes_on
 
 pytestmark = [
     pytest.mark.frameworks,
@@ -17,13 +17,11 @@ pytestmark = [
 ]
 
 
-@pytest.fixture(params=["tensorflow", "gradquorum", "server"])
+@pytest.fixture(params=["tensorflow", "gradquorum", "server", "stock"])
 def classes(request, tf, gqtf):
-    if request.param != "server":
-        return tf.compat.v1 if request.param == "tensorflow" else gqtf
-    target = request.getfixturevalue("server").address
-    kinds = gqtf.SparseConditionalAccumulator, gqtf.ConditionalAccumulator
-    return types.SimpleNamespace(**{kind.__name__: functools.partial(kind, target=target) for kind in kinds})
+    if request.param == "server":
+        return classes_on(gqtf, request.getfixturevalue("server").address)
+    return {"tensorflow": tf.compat.v1, "gradquorum": gqtf, "stock": classes_on(gqtf, "graph")}[request.param]
 
 
 @pytest.fixture

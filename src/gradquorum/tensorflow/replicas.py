@@ -82,7 +82,8 @@ class SessionReplica(AbstractReplica):
             self.chief_initializer = tf.group(local_step.initializer, self._round.initializer)
         with training.own_scope():
             means = self._round.take()
-        update = training.build_update(means)
+        with tf.control_dependencies(None):
+            update = training.build_update(means)
         with training.own_scope():
             with tf.control_dependencies([update]):
                 published = self._round.publish(training.num_tokens, training.global_step)
@@ -129,7 +130,12 @@ class ClusterReplica(AbstractReplica):
                 self.chief_initializer = self._round.join().op
             self._leave = self._round.add_tokens(1)
             means = self._round.take()
-        with tf.device(training.global_step.device):
+        # Parts of an update need no gradient, such as the decay of Adam's moments. They must wait all the same.
+        with (
+            tf.control_dependencies(None),
+            tf.control_dependencies([self._round.chosen]),
+            tf.device(training.global_step.device),
+        ):
             update = training.build_update(means)
         with training.own_scope():
             with tf.control_dependencies([update]):

@@ -190,7 +190,7 @@ class SyncReplicasOptimizer(tf.compat.v1.train.Optimizer):  # type: ignore[misc]
     def _build_update(
         self, given: Pairs, global_step: tf.Variable, means: dict[str, tf.Tensor | tf.IndexedSlices]
     ) -> tf.Operation:
-        with tf.control_dependencies(None), tf.compat.v1.name_scope(""):  # checkpoints have the slots by these names
+        with tf.compat.v1.name_scope(""):  # checkpoints have the slots by these names
             merged = [(None if gradient is None else means[variable.name], variable) for gradient, variable in given]
             update = self._opt.apply_gradients(merged, global_step)
             if self._averages is not None:

@@ -32,7 +32,11 @@ class Checks:
 
     def require(self, condition: tf.Tensor, message: str, *figures: tf.Tensor) -> None:
         """Add a check. Each ``{}`` in the message stands for one of the figures."""
-        text = tf.strings.format(self._where + message, figures, summarize=-1)
+        first, *pieces = message.split("{}")
+        parts = [self._where + first]
+        for figure, piece in zip(figures, pieces, strict=True):
+            parts += [_as_text(figure), piece]
+        text = tf.strings.join(parts)
         with tf.control_dependencies(self.passed):
             self.passed = [tf.raw_ops.Assert(condition=condition, data=[text])]
 
@@ -82,6 +86,10 @@ class Checks:
         self.ids_in_range(ids, tf.maximum(num_rows, _resized(given, 1)[0]))
         expected = _resized(tf.concat([[UNKNOWN], given[1:]], 0), tf.size(dims))
         is_wrong = _differ(expected, dims) & has_declared_rows(gradient.values, declared)  # 10 comes before 11
+        ranks = tf.size(given), tf.size(dims)  # they may differ, but if dims differ too, this is the likely cause
+        self.require(
+            tf.equal(*ranks) | ~tf.reduce_any(is_wrong), "Shape mismatch: expected values rank {}, got {}", *ranks
+        )
         self._forbid(is_wrong, "Shape mismatch: expected values dim {} to be {}, got {}", expected, dims)
 
     def _grad_shape(self, shape: tf.Tensor, declared: Sequence[int]) -> tf.Tensor:
@@ -115,6 +123,15 @@ def has_declared_rows(values: tf.Tensor, declared: Sequence[int]) -> tf.Tensor:
 def without_static_shape(tensor: tf.Tensor) -> tf.Tensor:
     """Hide a shape, so that a wrong one fails in our checks and not while some later operation is built."""
     return tf.compat.v1.placeholder_with_default(tensor, None)
+
+
+def _as_text(figure: tf.Tensor) -> tf.Tensor:
+    """Write a scalar or a shape as TensorFlow's kernels do."""
+    if figure.dtype == tf.string:
+        return figure
+    if figure.shape.rank == 0:
+        return tf.as_string(figure)
+    return tf.strings.join(["[", tf.strings.reduce_join(tf.as_string(figure), separator=","), "]"])
 
 
 def _resized(dims: tf.Tensor, length: tf.Tensor | int) -> tf.Tensor:

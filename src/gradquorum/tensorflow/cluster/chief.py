@@ -14,7 +14,7 @@ import tensorflow as tf
 
 from gradquorum.core.system.threads import Daemon
 from gradquorum.tensorflow.cluster.placement import on_device
-from gradquorum.tensorflow.cluster.protocol import NO_TICKET, ClusterRound
+from gradquorum.tensorflow.cluster.protocol import ClusterRound
 
 WATCH_SECONDS = 1.0
 FIRST_REPORT_SECONDS = 60.0
@@ -99,14 +99,13 @@ class ChiefRunner(tf.compat.v1.train.QueueRunner):  # type: ignore[misc]
     def _run_updates(
         self, session: tf.compat.v1.Session, coord: tf.train.Coordinator, is_stopping: threading.Event
     ) -> None:
-        """Wait and update in separate runs, or the parts of an update that need no gradient would not wait."""
-        num_required = self._round.num_required
         with self._reporting_errors(coord):
-            while not is_stopping.is_set():
-                tickets = session.run(self._round.arrived, options=_NO_TIMEOUT)
-                tickets = tickets[tickets != NO_TICKET][:num_required]
-                if len(tickets) == num_required:
-                    session.run(self._operations.update, {self._round.chosen: tickets}, options=_NO_TIMEOUT)
+            try:
+                while not is_stopping.is_set():
+                    session.run(self._operations.update, options=_NO_TIMEOUT)
+            except tf.errors.OutOfRangeError:
+                if not is_stopping.is_set():
+                    raise
 
     def _stop_updates(self, session: tf.compat.v1.Session) -> None:
         updater = self._started[session]

@@ -24,7 +24,7 @@ from gradquorum.tensorflow.cluster.backends import NEVER_STALE
 from gradquorum.tensorflow.cluster.placement import host_of, on_device
 from gradquorum.tensorflow.cluster.staging import Pairs, StagingArea
 
-NO_TICKET = -1
+_NO_TICKET = -1
 """Fills the gate in place of a run's ticket, to end a wait."""
 
 _END = -1
@@ -57,9 +57,7 @@ class ClusterRound:
 
     Attributes:
         tokens: the queue of tokens.
-        arrived: waits for a full round, and closes it. Its value is the round's tickets, of which there may be more
-            than required.
-        chosen: the tickets that `take` uses. The chief feeds them.
+        chosen: waits for a full round, and closes it. Its value is the tickets that the update uses.
     """
 
     def __init__(self, pairs: Pairs, global_step: tf.Variable, worker: str, num_required: int, num_tokens: int) -> None:
@@ -83,10 +81,9 @@ class ClusterRound:
             )
             self._gate = tf.compat.v1.SparseConditionalAccumulator(tf.float32, None, f"{name}/gate", "gate", "SUM")
             self.tokens = tf.queue.FIFOQueue(-1, tf.int64, [[2]], shared_name=f"{name}/tokens", name="tokens")
-            # This queue is always empty. Once it is closed, it is the source of the workers' OutOfRangeError.
+            # This queue is always empty. Once it is closed, it is the source of OutOfRangeError.
             self._end = tf.queue.FIFOQueue(1, tf.bool, [[]], shared_name=f"{name}/the_chief_has_ended_the_training")
-            self.arrived = self._gate.take_grad(num_required).indices
-            self.chosen = tf.compat.v1.placeholder_with_default(self.arrived[-num_required:], [num_required])
+            self.chosen = self._wait_for_quorum()
 
     # Workers
 
@@ -166,9 +163,9 @@ class ClusterRound:
             return self.top_up(self.num_required - self._gate.num_accumulated())
 
     def interrupt(self) -> tf.Operation:
-        """Build an operation that ends the wait of `arrived`. The gate is then of no use until the next `begin`."""
-        with on_device(self._server):
-            return tf.group([self._offer(NO_TICKET, NEVER_STALE) for _ in range(self.num_required)])
+        """Build an operation that makes `chosen` raise `tf.errors.OutOfRangeError`. Only `begin` mends the gate."""
+        with on_device(self._server), tf.control_dependencies([self._end.close(cancel_pending_enqueues=True)]):
+            return tf.group([self._offer(_NO_TICKET, NEVER_STALE) for _ in range(self.num_required)])
 
     def end(self) -> tf.Operation:
         """Build the end of the training: a run that would wait for a token raises `tf.errors.OutOfRangeError`."""
@@ -186,7 +183,7 @@ class ClusterRound:
         with tf.control_dependencies([self.interrupt()]):
             closed = self._gate.set_global_step(round_ + 1)
         with tf.control_dependencies([closed]):
-            filled = self._offer(NO_TICKET, NEVER_STALE)
+            filled = self._offer(_NO_TICKET, NEVER_STALE)
         with tf.control_dependencies([filled]):
             emptied = self._gate.take_grad(1).indices
         with tf.control_dependencies([emptied]):
@@ -196,6 +193,12 @@ class ClusterRound:
             )
         with tf.control_dependencies([opened]):
             return self.top_up(self.num_tokens)
+
+    def _wait_for_quorum(self) -> tf.Tensor:
+        # Tickets ascend, so `_NO_TICKET` is among the last ones only if there are too few others.
+        tickets = self._gate.take_grad(self.num_required).indices[-self.num_required :]
+        with tf.control_dependencies([_only_if(tf.equal(tickets[0], _NO_TICKET), self._end.dequeue)]):
+            return tf.ensure_shape(tickets, [self.num_required])
 
     def _wait_for_token(self) -> tf.Tensor:
         token = self.tokens.dequeue()

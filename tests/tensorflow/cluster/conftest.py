@@ -1,0 +1,50 @@
+"""A cluster whose servers are all in this process, for the tests that kill nothing."""
+
+import contextlib
+
+import pytest
+
+from tests.support import TIMEOUT
+from tests.tensorflow.cluster.processes import free_addresses
+
+
+class LocalCluster:
+    """Two parameter servers and three workers."""
+
+    def __init__(self, v1):
+        self._v1 = v1
+        self._spec = v1.train.ClusterSpec(free_addresses())
+        self._servers = [v1.train.Server(self._spec, "ps", index) for index in range(2)]
+        self._workers = [v1.train.Server(self._spec, "worker", index) for index in range(3)]
+        self.masters = [worker.target for worker in self._workers]
+        self.config = v1.ConfigProto(operation_timeout_in_ms=int(TIMEOUT * 1000))
+
+    @contextlib.contextmanager
+    def graph(self, index):
+        """Build a new graph of a worker."""
+        v1 = self._v1
+        setter = v1.train.replica_device_setter(cluster=self._spec, worker_device=f"/job:worker/task:{index}")
+        with v1.Graph().as_default() as graph, v1.device(setter):
+            yield graph
+
+    def session(self, index, graph=None):
+        return self._v1.Session(self.masters[index], graph, self.config)
+
+    def reset(self):
+        self._v1.Session.reset(self.masters[0])
+
+
+@pytest.fixture(scope="session")
+def v1(tf):
+    return tf.compat.v1
+
+
+@pytest.fixture(scope="session")
+def shared_cluster(v1):
+    return LocalCluster(v1)  # TensorFlow cannot stop a server
+
+
+@pytest.fixture
+def tf_cluster(shared_cluster):
+    yield shared_cluster
+    shared_cluster.reset()

@@ -1,0 +1,277 @@
+"""`SyncReplicasOptimizer` with a graph and a session for each worker."""
+
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from tests.support import TIMEOUT, wait_until
+
+pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+
+
+@pytest.fixture
+def threads():
+    with ThreadPoolExecutor(3) as pool:
+        yield pool
+
+
+@pytest.fixture
+def worker(v1, gqtf, tf_cluster):
+    """Build a worker's graph: a table and a bias on different servers, whose gradients are fed."""
+
+    def build(index, *counts, kind=gqtf.SyncReplicasOptimizer, opt=None, resource=True, dtype="float32", **options):
+        w = SimpleNamespace(index=index)
+        with tf_cluster.graph(index) as w.graph:
+            v1.set_random_seed(1)  # tickets must differ all the same
+            w.step = v1.train.get_or_create_global_step()
+            w.table = v1.Variable(np.zeros(3, dtype), name="table", use_resource=resource)
+            w.bias = v1.Variable(np.zeros((), dtype), name="bias", use_resource=resource)
+            w.ids = v1.placeholder("int32")
+            w.rows = v1.placeholder_with_default(v1.ones_like(w.ids, dtype), None)
+            w.dense = v1.placeholder_with_default(v1.cast(v1.size(w.ids), dtype), None)
+            w.pairs = [(v1.IndexedSlices(w.rows, w.ids), w.table), (w.dense, w.bias)]
+            w.sync = kind(opt or v1.train.GradientDescentOptimizer(1.0), *counts, **options)
+            w.train = w.sync.apply_gradients(w.pairs, w.step)
+            w.local_step = v1.local_variables("sync_rep_local_step")[0]
+        w.run = lambda ids: w.session.run(w.train, {w.ids: ids})
+        w.values = lambda: np.hstack(w.session.run([w.table, w.bias])).tolist()
+        return w
+
+    return build
+
+
+@pytest.fixture
+def monitored(v1, tf_cluster):
+    def open_session(w, num_tokens=0, hooks=(), **options):
+        is_chief = w.index == 0
+        with w.graph.as_default():
+            w.session = v1.train.MonitoredTrainingSession(
+                tf_cluster.masters[w.index],
+                is_chief,
+                hooks=[w.sync.make_session_run_hook(is_chief, num_tokens), *hooks],
+                config=tf_cluster.config,
+                save_summaries_steps=None,
+                log_step_count_steps=None,
+                **options,
+            )
+        return w.session
+
+    return open_session
+
+
+@pytest.fixture
+def impatient(gqtf, monkeypatch):
+    monkeypatch.setattr(gqtf.cluster.chief, "WATCH_SECONDS", 0.02)
+    monkeypatch.setattr(gqtf.cluster.chief, "FIRST_REPORT_SECONDS", 0)
+    monkeypatch.setattr(gqtf.cluster.chief, "NEXT_REPORT_SECONDS", 0)
+
+
+def operations(w, kind):
+    return [op for op in w.graph.get_operations() if op.type == kind]
+
+
+def wait_for_gradients(w, count):
+    counter = operations(w, "AccumulatorNumAccumulated")[0].outputs[0]
+    wait_until(lambda: w.session.run(counter) == count)
+
+
+@pytest.mark.parametrize("resource", [False, True])
+def test_update_is_the_mean_and_averages_follow_it(v1, worker, monitored, threads, resource):
+    averages = [v1.train.ExponentialMovingAverage(0.5) for _ in range(2)]
+    chief, other = (worker(i, 2, resource=resource, variable_averages=averages[i]) for i in range(2))
+    with monitored(chief), monitored(other):
+        waiting = threads.submit(other.run, [0, 1])
+        assert chief.run([2, 0, 2]) == waiting.result(TIMEOUT) == other.session.run(other.local_step) == 1
+        assert other.values() == [-1, -1, -2, -2.5]
+        assert chief.session.run(averages[0].average(chief.table)).tolist() == [-0.5, -0.5, -1]
+
+
+def test_first_tokens_and_a_backup_behave_as_in_tensorflow(worker, monitored):
+    workers = chief, second, backup = [worker(i, 2, 3) for i in range(3)]
+    with monitored(chief, -1), monitored(second), monitored(backup):
+        assert [chief.run([0]), second.run([1]), backup.run([2, 2])] == [0, 0, 1]
+        assert [w.session.run(w.local_step) for w in workers] == [0, 0, 1]
+        assert [chief.run([2]), backup.run([0]), chief.run([0])] == [1, 1, 2]  # the first is stale
+        assert chief.values() == [-2, -1, 0, -2]
+
+
+def test_run_that_is_cut_off_or_invalid_counts_for_no_variable(v1, worker, monitored):
+    w = worker(0, 1)
+    with monitored(w) as session:
+        stages = operations(w, "MapStage")
+        for reached in (stages[:1], stages[1:], stages):
+            session.run(reached, {w.ids: [2, 2]})
+        for words, feeds in {
+            "table:0: index of slice 1 is negative: -2": {w.ids: [0, -2]},
+            "table:0: .* index is 3 exceeded 3": {w.ids: [3]},
+            r"table:0: Shape mismatch: expected \[1\], got \[1,2\]": {w.ids: [0], w.rows: [[1, 1]]},
+            r"bias:0: Shape mismatch: expected \[\], got \[1\]": {w.ids: [0], w.dense: [1]},
+        }.items():
+            with pytest.raises(v1.errors.InvalidArgumentError, match=words):
+                session.run(w.train, feeds)
+        assert [w.run([1]), w.run([])] == [1, 2]
+        assert w.values() == [0, -1, 0, -1]
+
+
+def test_update_frees_the_gradients_that_it_does_not_use(v1, worker, monitored):
+    w = worker(0, 1)
+    stage = operations(w, "MapStage")[0]
+    with w.graph.as_default(), v1.device(stage.device):
+        size = v1.raw_ops.MapSize(dtypes=stage.get_attr("dtypes"), shared_name=stage.get_attr("shared_name"))
+    with monitored(w) as session:
+        session.run(stage, {w.ids: [0]})
+        assert session.run(size) == 1
+        w.run([0])
+        assert session.run(size) == 0
+
+
+def test_gradient_goes_straight_to_the_server_of_its_variable(worker):
+    w = worker(1, 2)
+    for stage, variable in zip(operations(w, "MapStage"), [w.bias, w.table], strict=True):
+        assert stage.device.startswith(variable.device)
+        assert all(tensor.device.startswith("/job:worker/task:1") for tensor in stage.inputs[2:])
+
+
+def test_half_precision_is_summed_in_float32(worker, monitored):
+    w = worker(0, 2, 1, dtype="float16")
+    with monitored(w, 1) as session:
+        for _ in range(2):
+            session.run(w.train, {w.ids: [0], w.rows: [60_000], w.dense: 60_000})
+        assert w.values() == [-60_000, 0, 0, -60_000]
+
+
+def test_two_optimizers_share_variables_and_the_global_step(v1, gqtf, worker, monitored):
+    w = worker(0, 1)
+    with w.graph.as_default(), v1.device("/job:worker/task:0"):
+        second = gqtf.SyncReplicasOptimizer(v1.train.GradientDescentOptimizer(10.0), 1)
+        train = second.apply_gradients(w.pairs, w.step)
+    with monitored(w, hooks=[second.make_session_run_hook(True, 0)]) as session:
+        assert [session.run(op, {w.ids: [0]}) for op in (w.train, train, train, w.train, train)] == [1, 2, 3, 4, 5]
+        assert w.values() == [-32, 0, 0, -32]
+
+
+def test_end_releases_all_workers_and_the_servers_can_train_again(v1, worker, monitored, threads):
+    chief, other = worker(0, 2), worker(1, 2)
+    with monitored(chief):
+        monitored(other)
+        waiting = threads.submit(other.run, [2])
+        wait_for_gradients(chief, 1)
+    assert isinstance(waiting.exception(TIMEOUT), v1.errors.OutOfRangeError)
+    for _ in range(3):  # more runs than the end has tokens
+        with pytest.raises(v1.errors.OutOfRangeError, match="the_chief_has_ended_the_training"):
+            other.run([2])
+    other.session.close()
+    chief = worker(0, 2)
+    with monitored(chief):
+        wait_until(lambda: chief.run([0]) == 1)
+        assert chief.values() == [-1, 0, 0, -1]
+
+
+def test_new_chief_drops_old_gradients_and_wakes_their_workers(worker, monitored, threads):
+    chief, other = worker(0, 2), worker(1, 2)
+    monitored(chief)
+    with monitored(other):
+        waiting = threads.submit(other.run, [2])
+        wait_for_gradients(chief, 1)
+        with pytest.raises(KeyError), chief.session:
+            raise KeyError
+        chief = worker(0, 2)
+        with monitored(chief):
+            assert [waiting.result(TIMEOUT), other.run([1]), chief.run([0])] == [0, 0, 1]
+            assert chief.values() == [-1, -1, 0, -1]
+
+
+def test_worker_that_leaves_does_not_hold_up_the_others(worker, monitored):
+    chief = worker(0, 2)
+    with monitored(chief):
+        monitored(worker(1, 2)).close()
+        assert [chief.run([0]) for _ in range(4)] == [0, 1, 1, 2]
+
+
+@pytest.mark.usefixtures("impatient")
+def test_round_that_cannot_fill_is_logged(worker, monitored, threads, caplog):
+    chief = worker(0, 3)
+    with monitored(chief):
+        waiting = threads.submit(chief.run, [0])
+        wait_until(lambda: caplog.text.count("global step 0 has 1 gradients and needs 3") > 2)
+        assert not waiting.done()
+
+
+@pytest.mark.usefixtures("impatient")
+def test_lost_tokens_are_replaced_if_there_were_first_tokens(worker, monitored):
+    chief = worker(0, 4)
+    with monitored(chief, 1):
+        wait_until(lambda: chief.run([0]) == 1)
+        assert chief.values() == [-1, 0, 0, -1]
+
+
+def test_error_of_the_update_reaches_the_chief(v1, worker, monitored):
+    w = worker(0, 1, opt=v1.train.GradientDescentOptimizer(lambda: v1.placeholder("float32", [], "rate")))
+    with pytest.raises(v1.errors.InvalidArgumentError, match="rate"), monitored(w):
+        w.run([0])
+
+
+def test_supervisor_trains_with_a_worker_that_is_earlier_than_the_chief(v1, worker, tf_cluster, threads):
+    def supervise(w, local_init_op):
+        with w.graph.as_default():
+            ready = w.sync.ready_for_local_init_op
+            supervisor = v1.train.Supervisor(
+                is_chief=w.index == 0, local_init_op=local_init_op, ready_for_local_init_op=ready
+            )
+            w.session = supervisor.prepare_or_wait_for_session(tf_cluster.masters[w.index], tf_cluster.config)
+        return supervisor
+
+    chief, other = worker(0, 2), worker(1, 2)
+    with tf_cluster.session(0, chief.graph) as session:
+        session.run(v1.global_variables_initializer())
+    supervise(other, other.sync.local_step_init_op)
+    waiting = threads.submit(other.run, [0, 1])
+    wait_for_gradients(other, 1)
+    supervisor = supervise(chief, chief.sync.chief_init_op)
+    supervisor.start_queue_runners(chief.session, [chief.sync.get_chief_queue_runner()])
+    assert chief.run([2, 0, 2]) == waiting.result(TIMEOUT) == 1
+    assert chief.values() == [-1, -1, -2, -2.5]
+    waiting = threads.submit(other.run, [0])
+    supervisor.stop()
+    assert isinstance(waiting.exception(TIMEOUT), v1.errors.OutOfRangeError)
+
+
+def test_checkpoints_go_both_ways(v1, gqtf, worker, tf_cluster, monitored, tmp_path):
+    def build(kind):
+        tf_cluster.reset()
+        averages = v1.train.ExponentialMovingAverage(0.5)
+        return worker(0, 1, kind=kind, opt=v1.train.MomentumOptimizer(1.0, 0.5), variable_averages=averages)
+
+    ours = build(gqtf.SyncReplicasOptimizer)
+    with ours.graph.as_default(), monitored(ours, checkpoint_dir=str(tmp_path)):
+        assert ours.run([0]) == 1
+    names = v1.train.list_variables(str(tmp_path))
+
+    theirs = build(v1.train.SyncReplicasOptimizer)
+    with tf_cluster.session(0, theirs.graph) as session:  # without its threads, which would not end
+        saver = v1.train.Saver()
+        saver.restore(session, v1.train.latest_checkpoint(str(tmp_path)))
+        session.run(theirs.sync.chief_init_op)
+        session.run([theirs.train, theirs.sync.get_chief_queue_runner().enqueue_ops], {theirs.ids: [0]})
+        saver.save(session, str(tmp_path / "theirs"))
+    assert v1.train.list_variables(str(tmp_path)) == names
+
+    ours = build(gqtf.SyncReplicasOptimizer)
+    with ours.graph.as_default(), monitored(ours, checkpoint_dir=str(tmp_path)) as session:
+        assert session.run(ours.local_step) == 2
+        assert ours.run([0]) == 3
+        assert ours.values() == [-4.25, 0, 0, -4.25]
+
+
+def test_adam_does_not_decay_its_moments_while_it_waits(v1, gqtf, tf_cluster):
+    with tf_cluster.graph(0):
+        table = v1.Variable([0.0, 0.0])
+        sync = gqtf.SyncReplicasOptimizer(v1.train.AdamOptimizer(beta1=0.5), 1)
+        train = sync.minimize(v1.gather(table, [1, 1]), v1.train.get_or_create_global_step())
+        final = v1.train.FinalOpsHook(sync.get_slot(table, "m"))
+        hooks = [sync.make_session_run_hook(True, 0), final]
+        with v1.train.MonitoredTrainingSession(tf_cluster.masters[0], hooks=hooks) as session:
+            assert session.run(train) == 1
+    assert final.final_ops_values.tolist() == [0, 1]
