@@ -36,16 +36,6 @@ class TableReport:
     touched_share: float
     reason: str | None
 
-    def _lines(self) -> list[str]:
-        if not self.num_quick_steps:
-            return f"every step on all rows: {self.reason or FIRST_STEP}".split("\n")
-        share = f"{100 * self.touched_share:.2g}" if self.touched_share < 0.1 else f"{100 * self.touched_share:.0f}"
-        lines = [f"{_counted(self.num_quick_steps, 'step')} on the touched rows only ({share} % of the rows)"]
-        num_slow_steps = self.num_steps - self.num_quick_steps
-        if self.reason and num_slow_steps > self.num_steps / 10:
-            lines += f"{num_slow_steps:,} on all rows: {self.reason}".split("\n")
-        return lines
-
 
 @dataclasses.dataclass(frozen=True, repr=False)
 class Explanation:
@@ -54,28 +44,28 @@ class Explanation:
     Attributes:
         tables: those that count most come first.
         has_stepped: whether `enable` has seen a step of an optimizer, with or without tables.
-        is_enabled: whether `enable` is in force.
+        reason: why there is no table, or None if there is one.
     """
 
     tables: tuple[TableReport, ...]
     has_stepped: bool
-    is_enabled: bool = True
+    reason: str | None
 
     def __repr__(self) -> str:
-        if not (self.tables or self.has_stepped or self.is_enabled):
-            return "gradquorum: no sparsified table has been stepped, and enable is off"
-        if not self.tables:
-            return f"gradquorum: nothing was sped up, because {_NO_TABLE if self.has_stepped else _NO_STEP}"
+        if self.reason is not None:
+            return f"gradquorum: nothing was sped up, because {printable(self.reason)}"
         num_steps = max(table.num_steps for table in self.tables)
         lines = [f"gradquorum: {_counted(len(self.tables), 'table')}, {_counted(num_steps, 'step')}"]
         shown, others = self.tables[:_MOST_LINES], self.tables[_MOST_LINES:]
         names = [printable(table.name) for table in shown]
         shapes = [" x ".join(f"{size:,}" for size in table.shape) for table in shown]
+        advised: set[str | None] = set()
         for name, shape, table in zip(names, shapes, shown, strict=True):
             head = f"  {name:{max(map(len, names))}}   {shape:>{max(map(len, shapes))}}   "
-            for line in table._lines():  # noqa: SLF001
-                lines.append(head + printable(line))
+            for line in _describe(table, with_advice=table.reason not in advised):
+                lines.append(head + printable(_without_folders(line)))
                 head = " " * len(head)
+            advised.add(table.reason)
         if others:
             num_quick = sum(2 * table.num_quick_steps > table.num_steps for table in others)
             lines.append(f"  and {len(others):,} more, of which {num_quick:,} mostly stepped on the touched rows only")
@@ -87,6 +77,28 @@ _NO_STEP = (
     "no step of torch.optim's Adam, AdamW, Adagrad, SGD or SparseAdam was seen; fastai and Keras have optimizers of "
     "their own"
 )
+
+
+def _describe(table: TableReport, with_advice: bool) -> list[str]:
+    cause, *advice = (table.reason or FIRST_STEP).split("\n")
+    if not with_advice:
+        advice = []
+    if not table.num_quick_steps:
+        return [f"every step on all rows: {cause}", *advice]
+    percent = 100 * table.touched_share
+    share = f"{percent:.2g}" if percent < 10 else f"{percent:.0f}"
+    lines = [f"{_counted(table.num_quick_steps, 'step')} on the touched rows only ({share} % of the rows)"]
+    num_slow_steps = table.num_steps - table.num_quick_steps
+    if table.reason and num_slow_steps > 2 + table.num_steps / 10:
+        lines += [f"{num_slow_steps:,} on all rows, mostly because {cause}", *advice]
+    return lines
+
+
+def _without_folders(line: str) -> str:
+    """Shorten the place at the end of a line to its path in an installed package, or else to its file's name."""
+    words, at, place = line.partition(" at ")
+    _, packages, within = place.rpartition(f"-packages{os.sep}")
+    return words + at + (within if packages else os.path.basename(place))
 
 
 def _counted(number: int, noun: str) -> str:
@@ -112,12 +124,22 @@ class Ledger:
     def __init__(self) -> None:
         self.is_enabled = False
         """Whether `enable` is in force."""
+        self.failure: str | None = None
+        """The error with which `enable` has given up."""
         self.clear()
 
     def clear(self) -> None:
         """Forget everything."""
         self.counts: dict[tuple[str, tuple[int, ...]], _Counts] = defaultdict(_Counts)
         self.has_stepped = False
+
+    def why_empty(self) -> str:
+        """Return the likeliest reason why no step of a table was counted."""
+        if self.failure:
+            return f"it could not be switched on: {self.failure}"
+        if self.has_stepped:
+            return _NO_TABLE
+        return _NO_STEP if self.is_enabled else "no sparsified table has been stepped, and enable is off"
 
     def count_quick_step(self, name: str, shape: tuple[int, ...], num_touched: int) -> None:
         """Note a step on so many rows."""
@@ -157,7 +179,7 @@ def explain(*, clear: bool = False) -> Explanation:
     """
     tables = [counts.report(*key) for key, counts in ledger.counts.copy().items()]
     tables.sort(key=lambda table: -table.num_steps * math.prod(table.shape))
-    explanation = Explanation(tuple(tables), ledger.has_stepped, ledger.is_enabled)
+    explanation = Explanation(tuple(tables), ledger.has_stepped, None if tables else ledger.why_empty())
     if clear:
         ledger.clear()
     return explanation

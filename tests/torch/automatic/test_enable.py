@@ -245,3 +245,20 @@ def test_table_stays_plain_while_several_threads_step_it():
     assert type(model[0].weight) is nn.Parameter and "several threads step it" in str(gqt.explain())
     train(model, optimizer)
     assert quick_steps() == {"0.weight": 4}
+
+
+def test_report_names_only_the_file_and_gives_advice_once():
+    gqt.enable(quiet=True)
+    both = nn.ModuleList([make(), make()])
+    train(both, torch.optim.Adam(both.parameters()), 3, lambda both, ids: sum(penalized(one, ids) for one in both))
+    report = str(gqt.explain())
+    assert report.count("square at test_enable.py:") == 2 and report.count("L2 penalty") == 1
+
+
+def test_failure_to_switch_on_is_one_warning_and_the_reason_of_the_report(monkeypatch, caplog):
+    monkeypatch.delattr("gradquorum.torch.automatic.takeover.Takeover")
+    monkeypatch.setattr("gradquorum.torch.report.ledger.failure", None)
+    gqt.enable(quiet=True)
+    model = make()
+    train(model, torch.optim.Adam(model.parameters()))
+    assert len(caplog.messages) == 1 and "could not be switched on" in str(gqt.explain())

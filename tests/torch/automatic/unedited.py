@@ -177,6 +177,13 @@ def assigned(model):
     return model
 
 
+def rebuilt(model):
+    """Libraries that move parameters between devices keep their classes in this way."""
+    old = model[0].weight
+    model[0].weight = type(old)(old.to("cpu"), requires_grad=True)
+    return model
+
+
 def resized(model):
     model[0].weight.data = torch.cat([model[0].weight.data, torch.ones(7, DIM)])
     return model
@@ -207,6 +214,7 @@ WRAPPERS = {
     "swap_on_conversion": functools.partial(converted_with, torch.__future__.set_swap_module_params_on_conversion),
     "overwrite": functools.partial(converted_with, torch.__future__.set_overwrite_module_params_on_conversion),
     "assign": assigned,
+    "rebuild": rebuilt,
     "resize": resized,
     "swap_tensors": swapped,
 }
@@ -268,6 +276,19 @@ def train_under(mode, run):
 
 for name, mode in MODES.items():
     program(functools.partial(train_under, mode), name=name)
+
+
+@program
+def checkpoints_under_a_profiler(run):
+    run.train()
+    with torch.profiler.profile(record_shapes=True):
+        for _ in range(2):
+            run.optimizer.state[run.table.weight]["exp_avg"].mul_(0.5)
+            assert {type(one) for one in run.optimizer.state_dict()["state"][0].values()} == {torch.Tensor}
+            run.optimizer.state[run.table.weight]["exp_avg"].mul_(0.5)
+            run.train()
+        run.model.half().float()
+        run.train()
 
 
 @program

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from gradquorum.core.system.locks import new_rlock
+from gradquorum.launcher import notes
 from gradquorum.torch import _compat
 from gradquorum.torch.nn.sparsify import is_small
 from gradquorum.torch.patches import Function, Patches
@@ -42,6 +43,7 @@ class AdoptedTables:
         patches.replace(torch.autograd, _compat.RUN_BACKWARD, torch.compiler.disable(run_backward))
 
     def _make_guards(self) -> Patches:
+        notes.add(notes.TAKEN_OVER)  # The command must know that even if this process is killed.
         guards = Patches()
         guards.wrap(nn.Module, _compat.CONVERT_METHOD, self._convert)
         guards.precede(torch.utils, "swap_tensors", self._release_all)

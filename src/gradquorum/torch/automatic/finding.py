@@ -14,8 +14,8 @@ from torch import Tensor, nn
 from gradquorum.torch import _compat
 from gradquorum.torch.modules import EMBEDDINGS
 
-_WORTH_A_SEARCH = 1 << 19
-"""A matrix with a full gradient may be an embedding under a penalty. From so many numbers on, we look whether it is."""
+_TALL = 16
+"""A matrix with a full gradient may be a penalized embedding. We look if it is so many times as tall as it is wide."""
 _CONTAINERS = nn.Module, nn.ModuleDict, nn.ModuleList, nn.ParameterDict, nn.ParameterList, nn.Sequential
 
 Owner = tuple[nn.Module, str]
@@ -39,11 +39,12 @@ def find_tables(matrices: Sequence[Tensor]) -> dict[int, str | None]:
             continue
         names[id(weight)] = None
         is_mostly_zeros = num_touched < len(weight) / 2
-        if is_mostly_zeros or weight.numel() >= _WORTH_A_SEARCH:
+        if is_mostly_zeros or len(weight) >= _TALL * weight.shape[1]:
             owners = [module for module, _ in modules.find_owners(weight)]
             is_embedding = any(isinstance(one, EMBEDDINGS) for one in owners)
             is_in_layer = any(map(_is_other_layer, owners))
-            if is_embedding + is_mostly_zeros + (not is_in_layer) >= 2:
+            signs = is_embedding, is_mostly_zeros
+            if all(signs) if is_in_layer else any(signs):
                 names[id(weight)] = modules.name_of(weight)
     return names
 
@@ -64,7 +65,7 @@ def _is_other_layer(module: nn.Module) -> bool:
 
 
 class _Modules:
-    """All modules of the process. The search for them takes some tens of milliseconds, so it waits until it must."""
+    """All modules of the process. The search for them takes about 0.1 s, so it waits until it must."""
 
     def __init__(self) -> None:
         self._owners: dict[int, list[Owner]] = {}

@@ -49,6 +49,7 @@ class _Switch:
         self._patches.close()
         self._takeover = None
         self.defers = defers
+        ledger.failure = None
         ledger.is_enabled = defers is not None
         if defers is None:
             return
@@ -90,6 +91,7 @@ class _Switch:
             except Exception as error:
                 _logger.warning("gradquorum could not be switched on, and the program runs without it: %s", error)
                 self.set(None)
+                ledger.failure = str(error)
         return self._takeover
 
 

@@ -231,5 +231,5 @@ class _Rows(torch.autograd.Function):
         return rows.new_zeros(shape).index_add(0, torch.from_numpy(ids), rows), None
 
 
-_record_rows: Callable[[Tensor, _Lookup], Tensor] = super(torch.autograd.Function, _Rows).apply  # type: ignore[attr-defined]
+_record_rows: Callable[[Tensor, _Lookup], Tensor] = super(torch.autograd.Function, _Rows).apply
 """`_Rows.apply` without its preparations for `torch.func`, under which no lookup is ours."""

@@ -49,7 +49,12 @@ class SparsifiedWeight(Watched, torch.nn.Parameter):
     policy: WaitingPolicy
     grad = vars(MemberWeight)["grad"]
 
-    def __new__(cls, data: Tensor, requires_grad: bool = True) -> Self:
+    def __new__(cls, data: Tensor, requires_grad: bool = True) -> Tensor:  # type: ignore[misc]
+        """Return a plain parameter. Libraries rebuild one as ``type(weight)(data)``, with any dtype and device."""
+        return torch.nn.Parameter(data, requires_grad)
+
+    @classmethod
+    def on(cls, data: Tensor, requires_grad: bool = True) -> Self:
         """Make one on a tensor's memory, like `torch.nn.Parameter`."""
         close_bypasses()
         self = _compat.make_subclass(cls, data, requires_grad)
@@ -61,7 +66,7 @@ class SparsifiedWeight(Watched, torch.nn.Parameter):
     def __deepcopy__(self, memo: dict[int, object]) -> Tensor:
         if self.policy.is_automatic:  # The copy is found again if it is trained.
             return super().__deepcopy__(memo)
-        other = type(self)(self.whole("deepcopy").clone(), self.requires_grad)
+        other = self.on(self.whole("deepcopy").clone(), self.requires_grad)
         other.policy.name = self.policy.name
         other.policy.defers = self.policy.defers
         return other
@@ -72,10 +77,9 @@ def make_sparsified(weight: Tensor) -> bool:
     """Turn a parameter into a `SparsifiedWeight`. Return False if it is in use, as by compiled code."""
     if weakref.getweakrefs(weight) or is_held_by_pytorch(weight):
         return False
-    content = SparsifiedWeight(weight.detach(), weight.requires_grad)
+    content = SparsifiedWeight.on(weight.detach(), weight.requires_grad)
     vars(content).update(vars(weight))
-    become(weight, content, weight.grad)
-    return True
+    return become(weight, content, weight.grad)
 
 
 @torch.inference_mode(False)
@@ -88,11 +92,13 @@ def make_plain(weight: SparsifiedWeight) -> bool:
     # `enable` lets only views and graphs hold its tables, and those pass their gradients on.
     if not weight.policy.is_automatic and is_held_by_pytorch(weight):
         return False
-    _in_use.discard(weight.policy)
+    policy = weight.policy
     grad = weight.grad
     if type(grad) is TableGradient:
         grad = grad.dense()
-    become(weight, weight.as_plain("unsparsify"), grad)
+    if not become(weight, weight.as_plain("unsparsify"), grad):
+        return False
+    _in_use.discard(policy)
     return True
 
 
@@ -191,7 +197,8 @@ class WaitingPolicy:
         self._moments = [weakref.ref(one) for one in moments]
         for name, moment in zip(MOMENTS, moments, strict=True):
             # It changes in place, because a program may have kept it, as in the checkpoint that it has loaded.
-            become(moment, Alias(moment.data, weight.waiting), None)
+            if not become(moment, Alias(moment.data, weight.waiting), None):
+                return f"a profiler holds its {name}"
             if _compat.num_users(moment) > 1 or moment.is_shared():
                 return f"something else holds the memory of its {name}"
         backlog = weight.waiting.make_backlog(as_array(weight.memory()))
@@ -283,4 +290,5 @@ def settle(state: dict[str, Tensor]) -> None:
         moment = state.get(name)
         if type(moment) is Alias:
             moment.waiting.end()
-            become(moment, moment.memory(), None)
+            if not become(moment, moment.memory(), None):
+                state[name] = moment.memory()

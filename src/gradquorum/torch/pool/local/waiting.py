@@ -188,7 +188,7 @@ def _rebind(tensor: Watched, memory: Tensor) -> None:
 
 def workers_weight(place: tuple[Any, ...], requires_grad: bool) -> SparsifiedWeight:
     """Return a worker's weight on the chief's memory."""
-    weight = SparsifiedWeight(shared_tensor(*place), requires_grad)
+    weight = SparsifiedWeight.on(shared_tensor(*place), requires_grad)
     weight.waiting = ChiefsRows()
     return weight
 

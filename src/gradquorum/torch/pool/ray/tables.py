@@ -325,7 +325,7 @@ def _put(table: MovedTable, content: Any, kind: type, state: dict[str, Any] | No
     """Give a table's parameter the content of another, and a class; and its optimizer a state for it."""
     weight = table.weight
     if kind is SparsifiedWeight and table.policy is not None:
-        content = SparsifiedWeight(content.detach())
+        content = SparsifiedWeight.on(content.detach())
         content.policy = table.policy
     grad, content.requires_grad = weight.grad, weight.requires_grad
     _compat.swap_contents(weight, content)
