@@ -1,5 +1,6 @@
 """The accumulators on a parameter server. `test_programs.py` compares their bits with TensorFlow's."""
 
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
@@ -127,6 +128,21 @@ def test_dense_half_precision_is_summed_in_float32(v1, gqtf, tf_cluster):
         for _ in range(2):
             acc.apply_grad([60_000.0]).run()
         np.testing.assert_array_equal(acc.take_grad(2).eval(), np.float16([60_000]), strict=True)
+
+
+def test_our_classes_can_take_the_place_of_tensorflows_in_its_optimizer(v1, gqtf, tf_cluster, monkeypatch):
+    for name in ("SparseConditionalAccumulator", "ConditionalAccumulator"):
+        monkeypatch.setattr(sys.modules[getattr(v1, name).__module__], name, getattr(gqtf, name))
+    with tf_cluster.graph(0), tf_cluster.session(0) as session:
+        table, bias, ids = v1.Variable([0.0] * 3), v1.Variable(0.0), v1.placeholder("int64", [None])
+        sync = v1.train.SyncReplicasOptimizer(v1.train.GradientDescentOptimizer(1.0), 2)
+        train = sync.minimize(v1.gather(table, ids) + bias, v1.train.get_or_create_global_step())
+        for op in (v1.global_variables_initializer(), sync.chief_init_op, sync.get_init_tokens_op()):
+            session.run(op)
+        for batch in ([2, 0, 2], [0, 1]):
+            session.run(train, {ids: batch})
+        session.run(sync.get_chief_queue_runner().enqueue_ops)
+        assert np.hstack(session.run([table, bias])).tolist() == [-1, -1, -2, -2.5]
 
 
 def test_graph_target_is_exported_and_runs_in_a_remote_session(v1, gqtf, tf_cluster):

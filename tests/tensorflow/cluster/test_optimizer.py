@@ -230,7 +230,8 @@ def test_supervisor_trains_with_a_worker_that_is_earlier_than_the_chief(v1, work
     waiting = threads.submit(other.run, [0, 1])
     wait_for_gradients(other, 1)
     supervisor = supervise(chief, chief.sync.chief_init_op)
-    supervisor.start_queue_runners(chief.session, [chief.sync.get_chief_queue_runner()])
+    with chief.graph.as_default():
+        supervisor.start_queue_runners(chief.session, [chief.sync.get_chief_queue_runner()])
     assert chief.run([2, 0, 2]) == waiting.result(TIMEOUT) == 1
     assert chief.values() == [-1, -1, -2, -2.5]
     waiting = threads.submit(other.run, [0])

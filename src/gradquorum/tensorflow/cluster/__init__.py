@@ -5,6 +5,7 @@ exported. The modules, lowest first:
 
 * `placement`: which device an operation is on.
 * `checks`, `rows`: the validation and the arithmetic of gradients.
+* `kernels`: TensorFlow's own accumulators.
 * `backends`: the two accumulators.
 * `staging`, `protocol`: the graph of `SyncReplicasOptimizer`.
 * `chief`: the threads that run its updates.

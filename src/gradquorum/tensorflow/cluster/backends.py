@@ -12,14 +12,12 @@ from collections.abc import Iterator, Sequence
 import tensorflow as tf
 
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
-from gradquorum.core.inputs.specs import SparseSpec
+from gradquorum.core.inputs.specs import Reduction, SparseSpec
 from gradquorum.tensorflow.backend import AbstractBackend, GradientTensors, as_step_tensor
 from gradquorum.tensorflow.cluster.checks import UNKNOWN, Checks, has_declared_rows, without_static_shape
+from gradquorum.tensorflow.cluster.kernels import NEVER_STALE, DenseKernel, SparseKernel
 from gradquorum.tensorflow.cluster.placement import host_of, on_device
 from gradquorum.tensorflow.cluster.rows import accumulate_dtype, coalesce, with_num_rows
-
-NEVER_STALE = 2**63 - 1
-"""A local step that every round accepts."""
 
 _DTYPES = ("float16", "bfloat16", "float32", "float64")
 _REDUCTIONS = ("MEAN", "SUM", "MEAN_BY_COUNT")
@@ -36,9 +34,9 @@ class AbstractClusterBackend(AbstractBackend):
         spec: the text on which all users of that name must agree.
     """
 
-    def __init__(self, kernel: tf.compat.v1.ConditionalAccumulatorBase, shared_name: str | None, spec: str) -> None:
+    def __init__(self, kernel: SparseKernel | DenseKernel, shared_name: str | None, spec: str) -> None:
         self._kernel = kernel
-        self.reference = kernel.accumulator_ref
+        self.reference = kernel.handle
         self._attached = []
         if shared_name:
             with on_device(host_of(self.reference.device)), tf.compat.v1.name_scope(f"{self.reference.op.name}/"):
@@ -61,8 +59,10 @@ class AbstractClusterBackend(AbstractBackend):
 class ClusterSparseBackend(AbstractClusterBackend):
     """Gives TensorFlow's sparse accumulator only the gradients for which it is right."""
 
+    _kernel: SparseKernel
+
     def __init__(
-        self, dtype: tf.DType, shape: tf.TensorShape, shared_name: str | None, name: str, reduction_type: str
+        self, dtype: tf.DType, shape: tf.TensorShape, shared_name: str | None, name: str, reduction_type: Reduction
     ) -> None:
         spec = SparseSpec(dtype, shape, reduction_type)
         self._dtype = tf.as_dtype(spec.dtype)
@@ -72,7 +72,7 @@ class ClusterSparseBackend(AbstractClusterBackend):
         if self._has_counter:
             reduction_type = "SUM"
         wide = accumulate_dtype(self._dtype)
-        kernel = tf.compat.v1.SparseConditionalAccumulator(wide, shape, shared_name, name, reduction_type)
+        kernel = SparseKernel(wide, shape, shared_name, name, reduction_type)
         super().__init__(kernel, shared_name, spec.describe())
 
     def apply(self, gradient: Sequence[object], local_step: object, name: str | None) -> tf.Operation:
@@ -85,11 +85,12 @@ class ClusterSparseBackend(AbstractClusterBackend):
 
     def take(self, num_required: object, name: str | None) -> Sequence[tf.Tensor]:
         with self._on_server(), tf.compat.v1.name_scope(name or "SparseAccumulatorTakeGradient") as scope:
-            ids, values, shape = self._kernel.take_grad(_as_quorum(num_required))
+            taken = self._kernel.take_grad(_as_quorum(num_required))
+            ids, values = taken.indices, taken.values
             if self._has_counter:
                 ids = ids[1:]
                 values = values[1:] / values[:1]
-            return tuple(tf.identity_n([ids, tf.cast(values, self._dtype), shape], name=scope))
+            return tuple(tf.identity_n([ids, tf.cast(values, self._dtype), taken.dense_shape], name=scope))
 
     def set_global_step(self, step: object, name: str | None) -> tf.Operation:
         return super().set_global_step(as_step_tensor("new_global_step", step), name)
@@ -123,15 +124,17 @@ class ClusterSparseBackend(AbstractClusterBackend):
 class ClusterDenseBackend(AbstractClusterBackend):
     """TensorFlow's dense accumulator, with half precision summed in float32."""
 
+    _kernel: DenseKernel
+
     def __init__(
-        self, dtype: tf.DType, shape: tf.TensorShape, shared_name: str | None, name: str, reduction_type: str
+        self, dtype: tf.DType, shape: tf.TensorShape, shared_name: str | None, name: str, reduction_type: Reduction
     ) -> None:
         self._dtype = tf.as_dtype(dtype).base_dtype
         _check_supported(self._dtype, reduction_type)
         if reduction_type == "MEAN_BY_COUNT":  # a dense gradient touches every row
             reduction_type = "MEAN"
         wide = accumulate_dtype(self._dtype)
-        kernel = tf.compat.v1.ConditionalAccumulator(wide, shape, shared_name, name, reduction_type)
+        kernel = DenseKernel(wide, shape, shared_name, name, reduction_type)
         super().__init__(kernel, shared_name, f"dense {self._dtype.name} {reduction_type}")
 
     def apply(self, gradient: Sequence[object], local_step: object, name: str | None) -> tf.Operation:

@@ -20,7 +20,7 @@ from collections.abc import Callable
 
 import tensorflow as tf
 
-from gradquorum.tensorflow.cluster.backends import NEVER_STALE
+from gradquorum.tensorflow.cluster.kernels import NEVER_STALE, SparseKernel
 from gradquorum.tensorflow.cluster.placement import host_of, on_device
 from gradquorum.tensorflow.cluster.staging import Pairs, StagingArea
 
@@ -79,7 +79,7 @@ class ClusterRound:
             self._state = tf.raw_ops.MutableHashTableV2(
                 key_dtype=tf.int64, value_dtype=tf.int64, shared_name=f"{name}/state"
             )
-            self._gate = tf.compat.v1.SparseConditionalAccumulator(tf.float32, None, f"{name}/gate", "gate", "SUM")
+            self._gate = SparseKernel(tf.float32, None, f"{name}/gate", "gate", "SUM")
             self.tokens = tf.queue.FIFOQueue(-1, tf.int64, [[2]], shared_name=f"{name}/tokens", name="tokens")
             # This queue is always empty. Once it is closed, it is the source of OutOfRangeError.
             self._end = tf.queue.FIFOQueue(1, tf.bool, [[]], shared_name=f"{name}/the_chief_has_ended_the_training")
