@@ -7,7 +7,6 @@ from typing import NamedTuple
 import numpy as np
 
 NUM_EPOCHS = 2
-NUM_TOPICS = 8
 WORDS_IN_A_TEXT = 12
 HELD_OUT_SHARE = 0.1
 
@@ -37,12 +36,12 @@ def clicks(size: Size) -> tuple[np.ndarray, np.ndarray]:
     return np.column_stack([users, items]), labels.astype(np.float32)
 
 
-def texts(size: Size) -> tuple[list[str], list[str], list[int]]:
-    """Return texts of words by Zipf's law, a query for each, and its topic. The first word gives the topic."""
+def texts(size: Size) -> tuple[list[str], list[str]]:
+    """Return texts of words by Zipf's law, and the first words of each as its query."""
     rng = np.random.default_rng(0)
     ids = _zipf(rng, size.num_rows, size.num_examples * WORDS_IN_A_TEXT).reshape(-1, WORDS_IN_A_TEXT)
     words = ids.astype(str).tolist()
-    return [" ".join(one) for one in words], [" ".join(one[:3]) for one in words], (ids[:, 0] % NUM_TOPICS).tolist()
+    return [" ".join(one) for one in words], [" ".join(one[:3]) for one in words]
 
 
 def tokenizer(size: Size):

@@ -20,7 +20,7 @@ from benchmarks.trainers.data import NUM_EPOCHS, Size, clicks, texts, tokenizer
 Training = Callable[[], list[float]]
 
 FIELDS = ("user", "item")
-NUM_RANKED = 4
+NUM_RANKED = 2
 """pykeen and RecBole rank all rows for each held-out example, so they get only this many."""
 
 
@@ -111,32 +111,13 @@ def skorch_classifier(size: Size) -> Training:
     return lambda: list(net.fit(pairs, labels).history[-1, ("train_loss", "valid_loss")])
 
 
-def model2vec_classifier(size: Size) -> Training:
-    """It keeps the best epoch in memory, so the program saves the model at the end."""
-    import torch
-    from model2vec import StaticModel
-    from model2vec.train import StaticModelForClassification
-
-    documents, _, topics = texts(size)
-    vectors = torch.randn(size.num_rows, size.width).numpy() / 10
-    model = StaticModelForClassification.from_static_model(model=StaticModel(vectors, tokenizer(size)))
-    num_held_out = size.num_examples - size.num_training
-
-    def train() -> list[float]:
-        model.fit(documents, topics, batch_size=size.batch_size, max_epochs=NUM_EPOCHS, test_size=num_held_out)
-        torch.save(model.state_dict(), "model.pt")
-        return model.predict_proba(documents[:4]).max(1).tolist()
-
-    return train
-
-
 def static_sentences(size: Size) -> Training:
     """Its default optimizer is a fused AdamW already."""
     import sentence_transformers as st
     from datasets import Dataset
     from sentence_transformers.sentence_transformer import losses, modules
 
-    documents, queries, _ = texts(size)
+    documents, queries = texts(size)
     data = Dataset.from_dict({"query": queries, "document": documents})
     model = st.SentenceTransformer(modules=[modules.StaticEmbedding(tokenizer(size), embedding_dim=size.width)])
     trainer = st.SentenceTransformerTrainer(
@@ -218,7 +199,6 @@ PROGRAMS = {
     "recbole": Program("BPR", recbole_bpr, 64, 2048, (100, 30)),
     "pykeen": Program("TransE", pykeen_transe, 50, 256, (200, 40)),
     "skorch": Program("classifier", skorch_classifier, 32, 128, (300, 80)),
-    "model2vec": Program("classifier", model2vec_classifier, 64, 32, (200, 50)),
     "sentence-transformers": Program("static", static_sentences, 64, 256, (140, 50)),
     "torch-rechub": Program("DeepFM", rechub_deepfm, 16, 256, (200, 50)),
     "deepctr-torch": Program("DeepFM", deepctr_deepfm, 4, 256, (200, 80)),
