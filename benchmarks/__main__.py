@@ -16,6 +16,7 @@ from benchmarks.report import Options, environment, environment_line
 from gradquorum.core.engine import available_engines
 
 QUESTIONS = (
+    "trainers",
     "dense_adam",
     "step",
     "pool_cost",
@@ -48,8 +49,9 @@ def parse() -> argparse.Namespace:
         help="write the figures into README.md, docs/ and benchmarks/results/ (needs all rivals)",
     )
     arguments = parser.parse_args()
+    chosen = arguments.only or QUESTIONS
     is_whole = not arguments.only or set(arguments.only) <= docs.RENEWED_ALONE.keys()
-    if arguments.write_docs and (lines := ["--only was given"] * (not is_whole) + docs.missing()):
+    if arguments.write_docs and (lines := ["--only was given"] * (not is_whole) + docs.missing(chosen)):
         parts = f", or --only with some of {', '.join(docs.RENEWED_ALONE)}"
         parser.error(f"--write-docs needs a run of everything{parts}: {'; '.join(lines)}. Try: {docs.COMMAND}")
     return arguments

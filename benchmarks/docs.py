@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import importlib.util
 import json
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
-from benchmarks import bench_dense_adam, plot, readme, rivals, scaling
+from benchmarks import bench_dense_adam, bench_trainers, plot, readme, rivals, scaling
 from benchmarks.report import Figure, environment_line, figures_tables
 from benchmarks.scaling import POOL_COST, RAY_STEPS
 
@@ -16,6 +17,7 @@ STEPS, ROUNDS = "benchmarks/results/steps.json", "benchmarks/results/rounds.json
 KEYED = "benchmarks/results/keyed.json"
 DENSE_ADAM = "benchmarks/results/dense_adam.json"
 RENEWED_ALONE = {
+    "trainers": "benchmarks/results/trainers.json",
     "dense_adam": DENSE_ADAM,
     "step": STEPS,
     "pool_cost": POOL_COST,
@@ -26,6 +28,7 @@ RENEWED_ALONE = {
 _RESULTS = (*RENEWED_ALONE.values(), ROUNDS)
 BEGIN, END = "<!-- figures of make bench: begin -->", "<!-- figures of make bench: end -->"
 SECTIONS = {
+    "Whole trainings": "trainers",
     "Dense tables with Adam": "dense_adam",
     "Whole steps": "step",
     "What a pool costs": "pool_cost",
@@ -44,14 +47,14 @@ _PICTURES = {
 COMMAND = "make bench RIVALS=1 BENCH_ARGS=--write-docs"
 
 
-def missing() -> list[str]:
-    """Return what a run for the documents needs and does not have here."""
+def missing(questions: Collection[str]) -> list[str]:
+    """Return what a run of these questions for the documents needs and does not have here."""
     lines = rivals.missing() + bench_dense_adam.missing()
     if importlib.util.find_spec("matplotlib") is None:
         lines.append("matplotlib is not installed")
-    if importlib.util.find_spec("fbgemm_gpu") is None:
+    if "step" in questions and importlib.util.find_spec("fbgemm_gpu") is None:
         lines.append("fbgemm-gpu-cpu is not installed")
-    if importlib.util.find_spec("torchrec") is None:
+    if "keyed" in questions and importlib.util.find_spec("torchrec") is None:
         lines.append("torchrec is not installed")
     return lines
 
@@ -76,6 +79,9 @@ def summary(result: dict[str, Any]) -> str:
 def _section(result: dict[str, Any], heading: str) -> str:
     question = SECTIONS[heading]
     figures = _figures(result, question)
+    if question == "trainers":
+        details = bench_trainers.details(_data(result, question)["trainings"])
+        return f"### {heading}\n\n{figures_tables(figures)}\n{details}"
     if question == "shapes":
         return f"### {heading}\n\n{figures_tables(figures, 'shape')}\n{_best_others(result)}"
     return f"### {heading}\n\n{figures_tables(figures, 'our speed against')}"
@@ -91,7 +97,9 @@ def pages(runs: dict[str, Any]) -> dict[str, str]:
     parts = []
     headings_by_source: dict[str, list[str]] = {}
     for heading, question in SECTIONS.items():
-        run = runs[RENEWED_ALONE.get(question, ROUNDS)]
+        run = runs.get(RENEWED_ALONE.get(question, ROUNDS))
+        if run is None:  # A question that has never run must not keep the others from being written.
+            continue
         parts += [_section(run, heading), *_PICTURES.get(question, [])]
         headings_by_source.setdefault(_source(run), []).append(heading)
     parts.append("### Machine and versions\n")
