@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 import tensorflow as tf
 
 from gradquorum.api import accumulators
-from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 from gradquorum.targets.factory import is_local
 from gradquorum.tensorflow.backend import AbstractBackend, tensorflow_errors
 from gradquorum.tensorflow.cluster.backends import ClusterDenseBackend, ClusterSparseBackend
-from gradquorum.tensorflow.cluster.placement import GRAPH_TARGET, current_device, is_in_cluster
+from gradquorum.tensorflow.cluster.placement import GRAPH_TARGET, current_device, is_in_cluster, is_served_here
 from gradquorum.tensorflow.eager import EagerBackend
 from gradquorum.tensorflow.graph_dense import GraphDenseBackend
 from gradquorum.tensorflow.graph_sparse import GraphSparseBackend
@@ -299,8 +299,12 @@ def _open_backend(forms: _Forms, arguments: tuple[Any, ...], target: Any) -> Abs
                 )
         return forms.in_cluster(*arguments)
     if is_graph and is_local(target):
-        if target is None and is_in_cluster(current_device()):
-            return forms.in_cluster(*arguments)
+        if target is None and is_in_cluster(device := current_device()):
+            try:
+                return forms.in_cluster(*arguments)
+            except InvalidDTypeError:
+                if not is_served_here(device):  # Otherwise our engine can be reached, and it has more dtypes.
+                    raise
         return forms.in_session(*arguments)
     with contextlib.nullcontext() if is_graph else tensorflow_errors():
         accumulator = forms.ours(*arguments, target=target)

@@ -161,10 +161,18 @@ def test_graph_target_is_exported_and_runs_in_a_remote_session(v1, gqtf, tf_clus
 @pytest.mark.parametrize("name", ["SparseConditionalAccumulator", "ConditionalAccumulator"])
 def test_what_stock_operations_cannot_do_is_refused_while_building(v1, gqtf, name):
     kind = getattr(gqtf, name)
-    with v1.Graph().as_default(), v1.device("/job:ps"):
+    with v1.Graph().as_default(), v1.device("/job:elsewhere"):
         with pytest.raises(TypeError, match=r"cluster.*got complex64"):
             kind("complex64")
         with pytest.raises(ValueError, match=r"cluster.*got 'MEAN_BY_WEIGHT'"):
             kind("float32", reduction_type="MEAN_BY_WEIGHT")
     with pytest.raises(v1.errors.InvalidArgumentError, match="got eager mode"):
         kind("float32", target="graph")
+
+
+def test_complex_accumulator_on_a_server_of_this_process_keeps_working(v1, gqtf):
+    server = v1.train.Server({"here": ["127.0.0.1:0"]})
+    with v1.Graph().as_default(), v1.device("/job:here"), v1.Session(server.target) as session:
+        acc = gqtf.SparseConditionalAccumulator("complex64")
+        session.run(acc.apply_grad([1, 1], v1.constant([1j, 2], "complex64")))
+        assert session.run(acc.take_grad(1)).values.tolist() == [2 + 1j]

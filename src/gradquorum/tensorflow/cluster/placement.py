@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 from collections.abc import Iterator
 
 import tensorflow as tf
@@ -15,6 +16,13 @@ def is_in_cluster(device: str | None) -> bool:
     """Tell whether a device is one that a local session does not have."""
     spec = tf.DeviceSpec.from_string(device or "")
     return bool(spec.job not in (None, "localhost") or spec.task or spec.replica)
+
+
+def is_served_here(device: str) -> bool:
+    """Tell whether a server in this process has a device. TensorFlow keeps no list of those, so this searches."""
+    spec = tf.DeviceSpec.from_string(device)
+    servers = [one.server_def for one in gc.get_referrers(tf.distribute.Server) if type(one) is tf.distribute.Server]
+    return any(one.job_name == spec.job and spec.task in (None, one.task_index) for one in servers)
 
 
 def current_device() -> str:
