@@ -186,12 +186,13 @@ def renew_gradient_hooks(parameter: Tensor) -> None:
 
 
 _num_dispatch_modes = _function("_C._len_torch_dispatch_stack", "sparsify")
+_is_tracing: Callable[[], bool] = getattr(torch._C, "_is_tracing", lambda: torch.jit.is_tracing())  # noqa: SLF001
 _dual_level = _attribute("_current_level", "sparsify")
 
 
 def is_transformed() -> bool:
     """Tell whether something records or changes PyTorch's operations, and so would miss what a kernel of ours does."""
-    is_recorded = torch.jit.is_tracing() or _num_dispatch_modes() > 0
+    is_recorded = _is_tracing() or _num_dispatch_modes() > 0
     return bool(is_recorded or are_transforms_active() or _dual_level(torch.autograd.forward_ad) >= 0)
 
 

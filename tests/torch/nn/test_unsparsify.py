@@ -68,14 +68,14 @@ def test_refused_graph_compiles_and_exports_afterwards():
     torch.testing.assert_close(torch.export.export(model, (IDS,), strict=True).module()(IDS), expected)
 
 
-def loss_of(model, ids):
-    return model(ids).square().sum()
-
-
 def test_open_pool_follows():
+    def loss_of(model, ids):
+        return model(ids).square().sum()
+
     results = []
     for changes in [gqt.sparsify, gqt.unsparsify, gqt.sparsify], [id] * 3:
-        model = support.Model()
+        torch.manual_seed(0)
+        model = nn.Embedding(9000, 4).double()
         optimizer = gqt.optim.Adam(model.parameters(), 0.1)
         with gqt.WorkerPool(model, num_workers=1) as pool:
             for step, _ in enumerate(pool.backward(loss_of, [IDS + 4 * i for i in range(12)])):

@@ -27,17 +27,20 @@ from gradquorum.torch.weights.lookups import check_bounds, pool_rows
 
 def _ids_for(weight: Tensor, ids: object, *, wraps: bool = False) -> NDArray[np.int64] | None:
     """Return a private copy of the ids of a covered lookup. With `wraps`, negative ids count from the end."""
-    if _compat.is_transformed() or not weight.numel():
-        return None
-    if not (weight.ndim == 2 and weight.dtype in COVERED_DTYPES and weight.is_cpu and weight.is_contiguous()):
-        return None
-    if not _is_plain(ids, torch.int64, torch.int32):
+    if _compat.is_transformed() or not _is_plain(ids, torch.int64, torch.int32) or not _is_table(weight):
         return None
     assert isinstance(ids, Tensor)
     array: NDArray[np.int64] = ids.numpy().astype(np.int64, order="C")
     if wraps:
         array[array < 0] += weight.shape[0]
     return array
+
+
+def _is_table(weight: Any) -> bool:
+    if weight.waiting.table is not None and weight.requires_grad:  # A weight's form cannot change while rows wait.
+        return True
+    is_matrix = weight.ndim == 2 and weight.numel() and weight.is_contiguous()
+    return bool(is_matrix and weight.dtype in COVERED_DTYPES and weight.is_cpu)
 
 
 def _needs_gradient(weight: Tensor) -> bool:

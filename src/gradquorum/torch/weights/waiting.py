@@ -12,9 +12,11 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
+from torch.nn.functional import embedding
 
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, Floats
+from gradquorum.core.system import pages
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.torch import _compat
 from gradquorum.torch.report import FIRST_STEP
@@ -164,12 +166,15 @@ RowStep = tuple[WaitingRows, AdamStep, NDArray[np.int64], Floats]
 
 @torch.inference_mode(False)
 def _all_current_rows(table: AdamTable, backlog: Backlog) -> Tensor:
-    rows = np.empty_like(table.weight)
+    # PyTorch's memory begins at a cache line, unlike NumPy's, so a row lies in fewer lines.
+    current = torch.empty_like(torch.from_numpy(table.weight))
+    pages.prefer_huge(current.data_ptr(), current.nbytes)
+    rows = current.numpy()
     num_at_once = 1 + _PIECE // rows.shape[1]
     for start in range(0, len(rows), num_at_once):
         ids = np.arange(start, min(start + num_at_once, len(rows)))
         rows[start : start + len(ids)] = get_engine().current_rows(table, backlog, ids, torch.get_num_threads())
-    return torch.from_numpy(rows)
+    return current
 
 
 def use_all_tables(what: str) -> None:
@@ -236,6 +241,12 @@ class Watched(Tensor):
         cls, function: Callable[..., Any], types: Sequence[type], args: Sequence[Any] = (), kwargs: Any = None
     ) -> Any:
         kwargs = kwargs or {}
+        if function is embedding and cls is not Alias and not torch.is_grad_enabled():
+            # An evaluation makes very many lookups, so their usual form has this short way.
+            ids, weight = args
+            is_usual = type(ids) is Tensor and kwargs["max_norm"] is kwargs["padding_idx"] is None
+            if is_usual and (current := weight.waiting.current) is not None and not _compat.is_transformed():
+                return torch.embedding(current, ids)
         with _compat.unguarded():
             if function in LOOKUPS:
                 place, look_up = LOOKUPS[function]
