@@ -5,12 +5,13 @@ from __future__ import annotations
 import argparse
 import importlib
 import json
+import os
 import time
 import warnings
 from dataclasses import asdict
 from pathlib import Path
 
-from benchmarks import docs, plot
+from benchmarks import docs, huge_pages, plot
 from benchmarks.cases import CASES
 from benchmarks.report import Options, environment, environment_line
 from gradquorum.core.engine import available_engines
@@ -22,6 +23,7 @@ QUESTIONS = (
     "pool_cost",
     "keyed",
     "ray_step",
+    "tf_cluster",
     "process",
     "ray",
     "shapes",
@@ -59,6 +61,7 @@ def parse() -> argparse.Namespace:
 
 def main() -> None:
     arguments = parse()
+    os.environ[huge_pages.VARIABLE] = "1"
     chosen = arguments.only or list(QUESTIONS)
     cases = [name for name in CASES if name in chosen] or list(CASES)
     questions = [q for q in QUESTIONS if q in chosen or (q == "shapes" and set(chosen) & set(CASES))]

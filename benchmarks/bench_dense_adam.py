@@ -10,9 +10,15 @@ from pathlib import Path
 
 import numpy as np
 
+from benchmarks import plot
 from benchmarks.report import Figure, Options, Report, figures_tables
 
 PLAIN, FUSED, IMPORT, SPARSIFY = "`Adam`", "`Adam(fused=True)`", "the import alone", "`sparsify`"
+FROZEN = "frozen tables"
+CURVE = {f"{rows:,} rows": rows for rows in (1000, 3000, 10_000, 30_000, 100_000, 300_000, 10**6, 3 * 10**6, 10**7)}
+"""The sizes of one table, for the plot."""
+EVALUATIONS = {f"lookups of {count:,} ids": count for count in (100, 4096)}
+_PLOT = Path(__file__).parents[1] / "build" / "rows.svg"
 
 
 def missing() -> list[str]:
@@ -32,9 +38,30 @@ def run(options: Options) -> Report:
     done = subprocess.run(command, cwd=Path(__file__).parents[1], stdout=subprocess.PIPE, text=True, check=True)
     report.data = json.loads(done.stdout)
     for name, seconds in report.data.items():
-        columns = {f"step with {PLAIN}, ms": np.multiply(seconds[PLAIN], 1e3)}
-        for ours, theirs in (SPARSIFY, PLAIN), (SPARSIFY, FUSED), (IMPORT, FUSED):
-            columns[f"{ours} against {theirs}"] = np.divide(seconds[theirs], seconds[ours])
-        report.figures += [Figure.of(what, samples.tolist(), name, "model") for what, samples in columns.items()]
+        corner, columns = _columns(name, seconds)
+        report.figures += [Figure.of(what, samples.tolist(), name, corner) for what, samples in columns.items()]
     report.text.append(figures_tables(report.figures))
+    if importlib.util.find_spec("matplotlib"):
+        _PLOT.parent.mkdir(exist_ok=True)
+        report.text.append(draw(report.data, str(_PLOT)))
     return report
+
+
+def _columns(name: str, seconds: dict[str, list[float]]) -> tuple[str, dict[str, np.ndarray]]:
+    """Return the heading of a case's table, and its samples in each column."""
+    if name in EVALUATIONS:
+        return "evaluation", {f"{SPARSIFY} against `nn.Embedding`": np.divide(seconds[FUSED], seconds[SPARSIFY])}
+    columns = {f"step with {PLAIN}, ms": np.multiply(seconds[PLAIN], 1e3)}
+    for ours, theirs in (SPARSIFY, PLAIN), (SPARSIFY, FUSED), (IMPORT, FUSED), (SPARSIFY, FROZEN):
+        if ours in seconds and theirs in seconds:
+            columns[f"{ours} against {theirs}"] = np.divide(seconds[theirs], seconds[ours])
+    if name in CURVE:
+        return "one table of width 16", columns
+    return "small steps" if FROZEN in seconds else "model", columns
+
+
+def draw(data: dict[str, dict[str, list[float]]], path: str) -> str:
+    """Draw the time of a step against the rows of its table."""
+    labels = {PLAIN: "PyTorch as written", FUSED: "PyTorch tuned: fused=True, huge pages", SPARSIFY: "gradquorum"}
+    lines = {label: [1e3 * np.median(data[name][way]) for name in CURVE] for way, label in labels.items()}
+    return plot.draw_rows(list(CURVE.values()), lines, path)

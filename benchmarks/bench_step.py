@@ -17,6 +17,7 @@ from benchmarks.measure import digits
 from benchmarks.report import Figure, Options, Report, figures_table, table
 from benchmarks.step.names import (
     ALONE,
+    AS_WRITTEN,
     BACKUP,
     DDP,
     FBGEMM,
@@ -31,6 +32,7 @@ from benchmarks.step.names import (
 MODELS, OPTIMIZERS = {"towers": 20, "dlrm": 10}, {"adagrad": "Adagrad", "adam": "Adam"}
 """Each model with the timed steps of a block."""
 IMPORT = "our optimizer: `torch.optim`"
+IMPORT_AS_WRITTEN = "our optimizer: `torch.optim` as written, without huge pages"
 IMPORT_AND_FUSE = "our optimizer and `fuse`: `torch.optim`"
 POOL = "two workers: "
 POOL_RIVALS = {
@@ -41,6 +43,7 @@ POOL_RIVALS = {
     POOL + "one process with our optimizer and `fuse`": (OURS, FUSED),
 }
 RATIOS = {
+    IMPORT_AS_WRITTEN: (OURS_ALONE, AS_WRITTEN),
     IMPORT: (OURS_ALONE, ALONE),
     IMPORT_AND_FUSE: (FUSED, ALONE),
     "our optimizer and `fuse`: FBGEMM": (FUSED, FBGEMM),

@@ -23,6 +23,7 @@ RENEWED_ALONE = {
     "pool_cost": POOL_COST,
     "keyed": KEYED,
     "ray_step": RAY_STEPS,
+    "tf_cluster": "benchmarks/results/tf_cluster.json",
 }
 """The questions that can be run without the others, each with the file of its results. All others are in `ROUNDS`."""
 _RESULTS = (*RENEWED_ALONE.values(), ROUNDS)
@@ -34,6 +35,7 @@ SECTIONS = {
     "What a pool costs": "pool_cost",
     "Keyed tables": "keyed",
     "Whole steps on Ray": "ray_step",
+    "Whole steps on TensorFlow's servers": "tf_cluster",
     "Whole rounds": "shapes",
     "Worker processes": "process",
     "Ray": "ray",
@@ -41,6 +43,7 @@ SECTIONS = {
 }
 """The headings of the summary, to which other pages link, and the question under each."""
 _PICTURES = {
+    "dense_adam": ["![The time of a step against the rows of its table](rows.svg)\n"],
     "step": ["![A step by phase](steps.svg)\n", "![Loss against time](losses.svg)\n"],
     "shapes": ["![How many times longer others take](shapes.svg)\n"],
 }
@@ -128,6 +131,7 @@ def write(result: dict[str, Any]) -> list[str]:
         (ROOT / path).write_text(text)
     comparisons = _data(runs[STEPS], "step")
     pictures = {
+        "docs/rows.svg": (bench_dense_adam.draw, _data(runs[DENSE_ADAM], "dense_adam")),
         "docs/steps.svg": (plot.draw_steps, comparisons),
         "docs/losses.svg": (plot.draw_losses, comparisons),
         "docs/shapes.svg": (plot.draw, _data(runs[ROUNDS], "shapes")),

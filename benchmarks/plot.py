@@ -28,6 +28,19 @@ def _save(figure: Any, path: str) -> str:
     return f"drawn: {path}"
 
 
+def draw_rows(rows: list[int], lines: dict[str, list[float]], path: str) -> str:
+    """Draw milliseconds against the rows of a table."""
+    figure, axes = _pyplot().subplots(figsize=(7, 4), layout="constrained")
+    for (label, milliseconds), color in zip(lines.items(), _PHASE_COLORS.values(), strict=True):
+        axes.loglog(rows, milliseconds, "o-", color=color, label=label)
+    axes.set(xlabel="rows of the table (width 16, batches of 256)", ylabel="ms for a whole step with Adam")
+    for axis in axes.xaxis, axes.yaxis:
+        axis.set_major_formatter("{x:,.10g}")
+    axes.spines[["top", "right"]].set_visible(False)
+    axes.legend(frameon=False)
+    return _save(figure, path)
+
+
 def draw_steps(comparisons: dict[str, Any], path: str) -> str:
     """Draw each system's step, split into its phases."""
     figure, panels = _pyplot().subplots(1, 2, figsize=(11, 4.6), layout="constrained", sharey=True)

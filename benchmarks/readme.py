@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from benchmarks.bench_dense_adam import FUSED, PLAIN, SPARSIFY
-from benchmarks.bench_step import IMPORT, POOL, POOL_RIVALS
+from benchmarks.bench_step import IMPORT, IMPORT_AS_WRITTEN, POOL, POOL_RIVALS
 from benchmarks.report import Figure
 
 _DENSE_PROGRAMS = {
@@ -22,10 +22,11 @@ _PROGRAMS_WITHOUT_GAIN = {
 
 def describe(dense: list[Figure], steps: list[Figure], env: dict[str, Any]) -> str:
     """Return the tables, given the figures of the questions `dense_adam` and `step`."""
-    lines = [f"| your program has | change | against `torch.optim` | against {FUSED} |", "|---|---|--:|--:|"]
+    lines = ["| your program has | change | against `torch.optim` as written | against it tuned |", "|---|---|--:|--:|"]
     for program, models in _DENSE_PROGRAMS.items():
         lines.append(f"| {program} | the import and `sparsify` | {_dense_cells(dense, models)} |")
-    lines.append(f"| embeddings or bags with `sparse=True` | the import | {_span(steps, IMPORT)} | |")
+    cells = f"{_span(steps, IMPORT_AS_WRITTEN)} | {_span(steps, IMPORT)}"
+    lines.append(f"| embeddings or bags with `sparse=True` | the import | {cells} |")
     for program, models in _PROGRAMS_WITHOUT_GAIN.items():
         lines.append(f"| {program} | none; `sparsify` gives only | {_dense_cells(dense, models)} |")
     lines += ["", "| a pool of two workers with our optimizer, against | on `sparse=True` |", "|---|--:|"]

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from benchmarks.bench_dense_adam import CURVE
 from examples.wordnet import WORDNET, read_kinds
 
 NOUNS = 82_115
@@ -24,6 +25,9 @@ class Program(NamedTuple):
     num_copies: int = 1
     """The pairs are spread over so many copies of the graph, for larger tables."""
     clips: bool = False
+    weight_decay: float = 0
+    batches: Callable[[], Iterator[Tensor]] | None = None
+    """Draws batches of its own, in place of those."""
 
 
 @functools.cache
@@ -103,8 +107,29 @@ def softmax_over_all() -> Program:
     return Program(_two_tables(NOUNS)[0], loss_of, 64)
 
 
+def perceptron(sizes: list[int], width: int, batch_size: int) -> Program:
+    """Return tables below one hidden layer. Each step draws its ids, by Zipf's law."""
+
+    def batches() -> Iterator[Tensor]:
+        while True:
+            yield (torch.tensor(sizes)[:, None] ** torch.rand(len(sizes), batch_size)).long() - 1
+
+    def loss_of(model: nn.Module, batch: Tensor) -> Tensor:
+        tables, head = model
+        return head(torch.cat([table(ids) for table, ids in zip(tables, batch, strict=True)], 1)).square().mean()
+
+    torch.manual_seed(0)
+    tables = nn.ModuleList(nn.Embedding(size, width) for size in sizes)
+    head = nn.Sequential(nn.Linear(len(sizes) * width, 64), nn.ReLU(), nn.Linear(64, 1))
+    return Program(nn.ModuleList([tables, head]), loss_of, batch_size, batches=batches)
+
+
+_CLICKS = [3, 4, 10, 15, 18, 24, 27, 100, 300, 600, 600, 1500, 2200, 3200, 5700, 5700, 12_500, 15_000]
+_CLICKS += [93_000, 140_000, 290_000, *[1_000_000] * 5]
+
 PROGRAMS: dict[str, Callable[[], Program]] = {
     "BPR, 82,000 rows a table": lambda: bpr(1),
+    "the same with `Adam(weight_decay=1e-6)`": lambda: bpr(1)._replace(weight_decay=1e-6),
     "BPR, 820,000 rows": lambda: bpr(10),
     "the same with `clip_grad_norm_`": lambda: bpr(10, clips=True),
     "torchfm's DeepFM, 1.6 M rows": deepfm_of_torchfm,
@@ -112,4 +137,11 @@ PROGRAMS: dict[str, Callable[[], Program]] = {
     "pykeen's TransE, which rescales its table in each step": transe_of_pykeen,
     "26 small tables": small_tables,
     "a softmax over all rows": softmax_over_all,
+    "MovieLens 100K's sizes: 943 and 1,682 x 64": lambda: perceptron([943, 1682], 64, 256),
+    "MovieLens 1M's sizes: 6,040 and 3,706 x 32": lambda: perceptron([6040, 3706], 32, 256),
+    "26 tables of 3,000 x 16": lambda: perceptron([3000] * 26, 16, 256),
+    "2 tables of 82,000 x 64": lambda: perceptron([82_000] * 2, 64, 256),
+    "26 click tables of 3 to 1 M x 16": lambda: perceptron(_CLICKS, 16, 256),
+    "the click tables, batches of 4,096": lambda: perceptron(_CLICKS, 16, 4096),
+    **{name: functools.partial(perceptron, [num_rows], 16, 256) for name, num_rows in CURVE.items()},
 }

@@ -8,6 +8,7 @@ import functools
 import importlib.util
 import os
 import tempfile
+import warnings
 from collections.abc import Callable, Iterator
 from time import perf_counter
 from typing import Any
@@ -17,6 +18,7 @@ import torch
 import torch.multiprocessing
 
 import gradquorum as gq
+from benchmarks import huge_pages
 from benchmarks.step import names, pool
 from benchmarks.step.models import MODELS
 from benchmarks.step.setup import BATCHES_PER_STEP, WARM_UP, Comparison, Start, states_of, step_all
@@ -27,7 +29,7 @@ Block = dict[str, Any]
 
 
 class Chief:
-    """Holds one model in shared memory, on which all systems but those with tables of their own take turns."""
+    """Holds a model in shared memory, and a private copy for one process, since shared memory gets no huge pages."""
 
     def __init__(self, comparison: Comparison, stack: contextlib.ExitStack) -> None:
         torch.manual_seed(0)
@@ -38,7 +40,9 @@ class Chief:
         for state in states_of(self._theirs).values():
             for tensor in filter(torch.is_tensor, state.values()):
                 tensor.share_memory_()
-        self._states = [states_of(self._theirs)[parameter] for parameter in self._model.parameters()]
+        self._own = copy.deepcopy(self._model)
+        self._own_theirs = comparison.torch_optimizers(self._own)
+        self._states = [states_of(self._own_theirs)[parameter] for parameter in self._own.parameters()]
         self._ours = [comparison.our_optimizer(self._model, self._states)]
         self._stack = stack
         self._pipes = stack.enter_context(self._workers())
@@ -55,9 +59,11 @@ class Chief:
             systems[names.BACKUP] = self._with_torch_optim(names.BACKUP, self._comparison.num_workers)
         else:
             systems[names.OURS_DDP] = lambda block: _block_of(self._ask("all_reduce", block, True))
-            systems[names.ALONE] = functools.partial(self._alone, self._theirs)
-            systems[names.OURS_ALONE] = functools.partial(self._alone, self._ours)
-            systems[names.FUSED] = functools.partial(self._alone, self._ours, model=self._model.fused())
+            systems[names.ALONE] = functools.partial(self._alone, self._own_theirs)
+            systems[names.AS_WRITTEN] = self._as_written()
+            ours = [self._comparison.our_optimizer(self._own, self._states)]
+            systems[names.OURS_ALONE] = functools.partial(self._alone, ours)
+            systems[names.FUSED] = functools.partial(self._alone, ours, model=self._own.fused())
             if self._comparison.optimizer == "adagrad" and importlib.util.find_spec("fbgemm_gpu"):
                 systems[names.FBGEMM] = self._with_fbgemm()
         return systems
@@ -113,6 +119,7 @@ class Chief:
 
     def _restore(self) -> None:
         self._start.restore_model(self._model, self._theirs)
+        self._start.restore_model(self._own, self._own_theirs)
 
     def _hogwild(self, block: int) -> Block:
         self._restore()
@@ -120,7 +127,12 @@ class Chief:
 
     def _alone(self, optimizers: list[Any], block: int, model: Any = None) -> Block:
         self._restore()
-        return self._train_alone(model or self._model, optimizers)
+        return self._train_alone(model or self._own, optimizers)
+
+    def _as_written(self) -> Callable[[int], Block]:
+        process = self._stack.enter_context(huge_pages.process_without())
+        process.submit(_keep, self._comparison, self._model, self._theirs, self._start).result()
+        return lambda block: process.submit(_train_kept).result()
 
     def _with_fbgemm(self) -> Callable[[int], Block]:
         from benchmarks.step.fbgemm import FbgemmModel
@@ -168,6 +180,21 @@ class Chief:
         phases = dict(zip(("wake-up", "gradient", "apply", "merge", "optimizer"), np.mean(paths, 0), strict=True))
         gradients = np.mean([len(steps) for steps in rounds[WARM_UP:]])
         return {"step": sum(phases.values()), "phases": phases, "gradients": gradients, "losses": _losses(rounds)}
+
+
+_kept: list[Any] = []
+"""What the process without huge pages trains."""
+
+
+def _keep(comparison: Comparison, *training: Any) -> None:
+    warnings.filterwarnings("ignore", "Sparse invariant checks")
+    _kept[:] = comparison.joined_batches(), *training
+
+
+def _train_kept() -> Block:
+    batches, model, optimizers, start = _kept
+    start.restore_model(model, optimizers)
+    return _block_of([train_alone(model, optimizers, batches, [0.0] * len(batches), bool)])
 
 
 def _block_of(processes: list[list[Step]]) -> Block:

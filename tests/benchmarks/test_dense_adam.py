@@ -11,7 +11,7 @@ def test_all_ways_make_the_same_training():
     import torch
 
     from benchmarks.dense_adam import models
-    from benchmarks.dense_adam.__main__ import WAYS, steps
+    from benchmarks.dense_adam.timing import WAYS, steps
 
     program = models.bpr(1, clips=True)
     program.model.double()
