@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import tensorflow as tf
@@ -192,7 +193,8 @@ class SyncReplicasOptimizer(tf.compat.v1.train.Optimizer):  # type: ignore[misc]
     ) -> tf.Operation:
         with tf.compat.v1.name_scope(""):  # checkpoints have the slots by these names
             merged = [(None if gradient is None else means[variable.name], variable) for gradient, variable in given]
-            update = self._opt.apply_gradients(merged, global_step)
+            with _without_summing_repeats(self._opt):
+                update = self._opt.apply_gradients(merged, global_step)
             if self._averages is not None:
                 with tf.control_dependencies([update]):
                     update = self._build_averages()
@@ -278,3 +280,18 @@ def _check(pairs: Pairs, global_step: Any) -> None:
     for name, count in Counter(variable.name for _, variable in pairs).items():
         if count > 1:
             raise InvalidArgumentError(f"grads_and_vars: expected one gradient for {name}, got {count}; add them up")
+
+
+@contextlib.contextmanager
+def _without_summing_repeats(optimizer: tf.compat.v1.train.Optimizer) -> Iterator[None]:
+    """Skip the pass in which the base class sums repeated ids, since a mean has none."""
+    base = tf.compat.v1.train.Optimizer
+    with contextlib.ExitStack() as undo:
+        # A wrapper or an override could change the ids first.
+        if getattr(optimizer.apply_gradients, "__func__", None) is base.apply_gradients:
+            for name in "_apply_sparse", "_resource_apply_sparse":
+                summing = f"{name}_duplicate_indices"
+                if getattr(getattr(optimizer, summing), "__func__", None) is getattr(base, summing):
+                    vars(optimizer)[summing] = getattr(optimizer, name)
+                    undo.callback(vars(optimizer).pop, summing)
+        yield
