@@ -262,3 +262,17 @@ def test_failure_to_switch_on_is_one_warning_and_the_reason_of_the_report(monkey
     model = make()
     train(model, torch.optim.Adam(model.parameters()))
     assert len(caplog.messages) == 1 and "could not be switched on" in str(gqt.explain())
+
+
+def test_table_whose_gradient_stays_dense_becomes_plain_and_gets_another_try(monkeypatch):
+    def program():
+        model = make()
+        optimizer = torch.optim.Adam(model.parameters())
+        train(model, optimizer, 10, penalized)
+        assert type(model[0].weight) is nn.Parameter
+        train(model, optimizer, 10)
+        return model.state_dict()
+
+    monkeypatch.setattr("gradquorum.torch.automatic.pauses._PAUSE_STEPS", 4)
+    (table,) = check_same(program)
+    assert (table.num_steps, table.num_quick_steps) == (20, 7) and "square at" in table.reason

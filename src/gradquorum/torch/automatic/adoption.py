@@ -83,13 +83,13 @@ class AdoptedTables:
     def _release_all(self) -> None:
         with self._lock:
             for weight in list(self._weights.values()):
-                self._release(weight)
+                self.release(weight)
             if self._guards is not None:
                 self._guards.close()
                 self._guards = None
             unpatch_if_unused()
 
-    def _release(self, weight: Tensor) -> None:
+    def release(self, weight: Tensor) -> None:
         """Make a table plain if it was adopted. If it cannot change its class now, its rows only stop waiting."""
         with self._lock:
             if type(weight) is SparsifiedWeight and weight.policy.is_automatic:
@@ -106,7 +106,7 @@ class AdoptedTables:
             weights = list(self._weights.values())
         for weight in weights:
             if not weight.is_cpu or weight.dtype not in COVERED_DTYPES:
-                self._release(weight)
+                self.release(weight)
         return result
 
 

@@ -55,6 +55,8 @@ def _count_touched(weight: Tensor) -> int:
         return 0
     if grad.is_sparse:
         return 1  # Its layout says that it has few rows.
+    if torch.count_nonzero(grad) > grad.numel() / 2:  # This is far quicker than going by rows.
+        return len(grad)
     return int(torch.count_nonzero(torch.linalg.vector_norm(grad.detach(), 1, dim=1)))
 
 

@@ -16,6 +16,7 @@ from gradquorum.torch import _compat
 from gradquorum.torch.automatic.adoption import AdoptedTables
 from gradquorum.torch.automatic.claims import Claims
 from gradquorum.torch.automatic.finding import find_tables
+from gradquorum.torch.automatic.pauses import Pauses
 from gradquorum.torch.patches import Function, Patches
 from gradquorum.torch.report import ledger
 from gradquorum.torch.steps.adam import AdamStepper
@@ -45,6 +46,7 @@ class Takeover:
         self._min_size = min_size
         self._adopted = AdoptedTables(patches, defers)
         self._claims = Claims()
+        self._pauses: weakref.WeakKeyDictionary[Optimizer, Pauses] = weakref.WeakKeyDictionary()
         self._names: weakref.WeakKeyDictionary[Optimizer, dict[int, str | None]] = weakref.WeakKeyDictionary()
         """For each optimizer, what `find_tables` has said of its parameters."""
 
@@ -113,15 +115,19 @@ class Takeover:
 
     def _take(self, stepper: AbstractStepper, group: Group, weight: Tensor, name: str) -> bool:
         """Sparsify a table if that helps, or else count its step. Return whether our step gains on it."""
+        pauses = self._pauses.get(stepper.optimizer) or self._pauses.setdefault(stepper.optimizer, Pauses())
+        if type(weight) is SparsifiedWeight and pauses.begins(weight):
+            self._adopted.release(weight)
         if type(weight) is SparsifiedWeight:
             return True
         obstacle = stepper.why_uncovered(group)
         if obstacle is None and not is_covered(weight, []):
             obstacle = "its dtype, its device or its layout needs PyTorch's own code"
         grad = weight.grad
+        why_plain = obstacle or pauses.why_paused(weight) or self._claims.why_stay_plain(weight)
         if obstacle is None and grad is not None and grad.is_sparse and not isinstance(stepper, AdamStepper):
             ledger.count_quick_step(name, weight.shape, _count_distinct(grad))
-        elif reason := obstacle or self._claims.why_stay_plain(weight) or self._adopted.adopt(weight, name):
+        elif reason := why_plain or self._adopted.adopt(weight, name):
             ledger.count_slow_step(name, weight.shape, reason)
         return obstacle is None
 

@@ -180,7 +180,7 @@ class WaitingPolicy:
         if step.penalty:
             return "Adam's weight_decay gives every row a gradient\nAdamW's does not, but it trains another model."
         if ids is None:
-            return _why_dense(weight)
+            return why_dense(weight)
         if use := weight.waiting.whole_use:
             return use if use == FIRST_STEP else f"all of it is used by {use}"
         if len(ids) > _MOST_TOUCHED * weight.shape[0]:
@@ -223,7 +223,7 @@ class WaitingPolicy:
         if ids is not None:
             self.count_quick_step(weight.shape, ids)
         elif skips_zero_rows:
-            self.count_slow_step(weight.shape, _why_dense(weight))
+            self.count_slow_step(weight.shape, why_dense(weight))
         else:
             self.count_slow_step(weight.shape, "this optimizer moves all rows of a table without sparse=True")
         weight.waiting.whole_use = None
@@ -256,7 +256,8 @@ class WaitingPolicy:
             )
 
 
-def _why_dense(weight: SparsifiedWeight) -> str:
+def why_dense(weight: SparsifiedWeight) -> str:
+    """Return why a table has a dense gradient in this step."""
     use = weight.waiting.whole_use
     if use == FIRST_STEP:
         return use
