@@ -13,9 +13,9 @@ class LocalCluster:
 
     def __init__(self, v1):
         self._v1 = v1
-        self._spec = v1.train.ClusterSpec(free_addresses())
-        self._servers = [v1.train.Server(self._spec, "ps", index) for index in range(2)]
-        self._workers = [v1.train.Server(self._spec, "worker", index) for index in range(3)]
+        self.spec = v1.train.ClusterSpec(free_addresses())
+        self._servers = [v1.train.Server(self.spec, "ps", index) for index in range(2)]
+        self._workers = [v1.train.Server(self.spec, "worker", index) for index in range(3)]
         self.masters = [worker.target for worker in self._workers]
         self.config = v1.ConfigProto(operation_timeout_in_ms=int(TIMEOUT * 1000))
 
@@ -23,7 +23,7 @@ class LocalCluster:
     def graph(self, index):
         """Build a new graph of a worker."""
         v1 = self._v1
-        setter = v1.train.replica_device_setter(cluster=self._spec, worker_device=f"/job:worker/task:{index}")
+        setter = v1.train.replica_device_setter(cluster=self.spec, worker_device=f"/job:worker/task:{index}")
         with v1.Graph().as_default() as graph, v1.device(setter):
             yield graph
 

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from tests import manual
 from tests.support import TIMEOUT, wait_until
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
@@ -276,3 +277,23 @@ def test_adam_does_not_decay_its_moments_while_it_waits(v1, gqtf, tf_cluster):
         with v1.train.MonitoredTrainingSession(tf_cluster.masters[0], hooks=hooks) as session:
             assert session.run(train) == 1
     assert final.final_ops_values.tolist() == [0, 1]
+
+
+def test_change_that_the_manual_shows_trains(v1, tf_cluster):
+    def build_model():
+        names["global_step"] = v1.train.get_or_create_global_step()
+        names["table"] = v1.Variable([0.0, 0.0])
+        return v1.reduce_sum(v1.gather(names["table"], [1, 0, 1]))
+
+    names = {"tf": v1, "build_model": build_model, "adagrad": v1.train.AdagradOptimizer(1.0, 5.0)}
+    names.update(cluster=tf_cluster.spec, device="/job:worker/task:0")
+    with v1.Graph().as_default():
+        exec(manual.sides_of(manual.block("tf-cluster"))[1], names)
+        hook = names["optimizer"].make_session_run_hook(True)
+        with v1.train.MonitoredTrainingSession(
+            tf_cluster.masters[0], hooks=[hook], config=tf_cluster.config
+        ) as session:
+            for _ in range(2):
+                session.run(names["train"])
+            wait_until(lambda: session.run(names["global_step"]) == 1)
+            np.testing.assert_allclose(session.run(names["table"]), [-(6**-0.5), -2 / 3], rtol=1e-5)
