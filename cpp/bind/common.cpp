@@ -7,9 +7,7 @@
 #include <string>
 #include <thread>
 
-#if defined(__unix__) || defined(__APPLE__)
-#include <pthread.h>
-#endif
+#include "gradquorum/system.hpp"
 
 namespace {
 
@@ -150,10 +148,8 @@ PyTypeObject* memory_type = nullptr;  // Kept for ever.
 }  // namespace
 
 Unlocked::Unlocked() {
-#if defined(__unix__) || defined(__APPLE__)
-  static const int prepared = pthread_atfork(nullptr, nullptr, [] { num_unlocked = 0; });  // No other thread is there.
-  (void)prepared;
-#endif
+  // No other thread is there in a child.
+  [[maybe_unused]] static const bool prepared = gq::os::at_fork(nullptr, nullptr, [] { num_unlocked = 0; });
   if (ending) return;
   ++num_unlocked;
   state_ = PyEval_SaveThread();

@@ -1,11 +1,10 @@
 /// The module gradquorum._native: a list of what each file binds.
 #include "common.hpp"
 
-#include <dlfcn.h>
-
 #include <cstring>
 
 #include "gradquorum/sketch.hpp"
+#include "gradquorum/system.hpp"
 #include "gradquorum/tasks.hpp"
 #include "gradquorum/threads.hpp"
 
@@ -27,10 +26,8 @@ void make_shared_state() {
 /// needs, which some of its builds load privately. Any runtime has GCC's entry point.
 bool adopt_openmp() {
   gq::OpenMpTeam::Runtime runtime{};
-  void* const torch = dlopen("libtorch_cpu.so", RTLD_LAZY | RTLD_NOLOAD);  // It stays open, as we keep its functions.
-  const auto find = [torch](auto& function, const char* name) {
-    void* found = dlsym(RTLD_DEFAULT, name);
-    if (found == nullptr && torch != nullptr) found = dlsym(torch, name);
+  const auto find = [](auto& function, const char* name) {
+    void* const found = gq::os::find_function(name, "libtorch_cpu.so");
     function = reinterpret_cast<std::remove_reference_t<decltype(function)>>(found);
     return function != nullptr;
   };

@@ -1,7 +1,9 @@
 /// Many threads at once: appliers, a taker and a compactor on one log; concurrent callers of the thread pool;
 /// a fork. Totals are exact, because all values are small integers.
+#if !defined(_WIN32)
 #include <sys/wait.h>
 #include <unistd.h>
+#endif
 
 #include <condition_variable>
 #include <mutex>
@@ -178,6 +180,7 @@ void test_jobs_that_wake_nobody_are_done_all_the_same() {
   }
 }
 
+#if !defined(_WIN32)
 /// The child has none of the helpers, and starts its own.
 [[maybe_unused]] void test_fork() {
   gq::ThreadPool::run(3, 8, [](std::size_t) {});
@@ -193,6 +196,7 @@ void test_jobs_that_wake_nobody_are_done_all_the_same() {
   CHECK(waitpid(child, &status, 0) == child);
   CHECK(WIFEXITED(status) && WEXITSTATUS(status) == 0);
 }
+#endif
 
 /// A stand-in for OpenMP that ThreadSanitizer can follow. Its threads end with each job, so they are never seen asleep.
 thread_local int number_in_team = 0;
@@ -210,7 +214,7 @@ void run_team(void (*call)(void*), void* data, unsigned, unsigned) {
   third.join();
 }
 
-void test_jobs_on_a_team_of_openmp() {
+[[maybe_unused]] void test_jobs_on_a_team_of_openmp() {
   gq::OpenMpTeam::adopt({run_team, [] { return 3; }, [] { return number_in_team; }, [](int) { return 0; }});
   std::atomic<int> done{0};
   auto count = [&](std::size_t) { ++done; };
@@ -237,7 +241,7 @@ int main() {
   test_spare_threads_are_those_that_no_job_uses();
   test_jobs_that_wake_nobody_are_done_all_the_same();
   test_round();
-#if !defined(__SANITIZE_THREAD__)  // Which cannot follow a process with threads through a fork.
+#if !defined(_WIN32) && !defined(__SANITIZE_THREAD__)  // The latter cannot follow threads through a fork.
   test_fork();
 #endif
 #if defined(__linux__)

@@ -11,6 +11,7 @@
 #include "gradquorum/merge.hpp"
 #include "gradquorum/reduce.hpp"
 #include "gradquorum/sketch.hpp"
+#include "gradquorum/system.hpp"
 #include "gradquorum/threshold.hpp"
 
 namespace gradquorum {
@@ -45,7 +46,7 @@ inline Block compact_log(const Spec& spec, const Block* const* blocks, std::size
     out.num_gradients += blocks[b]->num_gradients;
     if (blocks[b]->num_rows != 0) options.width = blocks[b]->width;
   }
-  out.core = current_core();
+  out.core = os::current_core();
   const bool moves = num_blocks != 0 && blocks[0]->compacted && blocks[0]->core != out.core;
   if (moves) options.stream_from_bytes = moving_stream_bytes;
   Merged merged = merge_blocks(spec, blocks, num_blocks, options);

@@ -7,17 +7,13 @@
 #include <atomic>
 #include <cstddef>
 
-#if defined(__linux__)
-#include <pthread.h>
-#include <sys/syscall.h>
-#include <time.h>
-#include <unistd.h>
-#endif
+#include "gradquorum/system.hpp"
 
 namespace gradquorum {
 
 /// The team of the main thread. No other thread uses it, as each would start a team of its own; nor does a forked
-/// child, whose team has stayed behind. So only the main thread reads and writes the members.
+/// child, whose team has stayed behind. So only the main thread reads and writes the members. Where the
+/// system does not tell which thread that is, the team is never used.
 class OpenMpTeam {
  public:
   /// The functions of a runtime.
@@ -28,11 +24,10 @@ class OpenMpTeam {
     int (*pause)(int);                                             ///< omp_pause_resource_all.
   };
 
-#if defined(__linux__)
   /// Uses a runtime from now on. To be called once, by any thread of a process that is not a forked child.
   static void adopt(const Runtime& runtime) {
     runtime_ = runtime;
-    process_.store(getpid(), std::memory_order_release);
+    main_thread_.store(os::main_thread_id(), std::memory_order_release);
   }
 
   /// The size of the team if a job of the caller should run on it, else 0. Whether it spins can only be seen of a team
@@ -41,9 +36,9 @@ class OpenMpTeam {
     if (!is_main_thread() || at_work_) return 0;
     const int size = runtime_.max_threads();
     if (size <= 1) return 0;
-    timespec before{}, after{};  // The clock of a thread goes on only while it has a core.
-    const bool known = known_ && clock_gettime(clock_, &before) == 0 && clock_gettime(clock_, &after) == 0;
-    return (known ? before.tv_nsec != after.tv_nsec : may_start) ? static_cast<std::size_t>(size) : 0;
+    using State = os::ThreadClock::State;
+    const State state = known_ ? clock_.state() : State::unknown;
+    return (state == State::unknown ? may_start : state == State::running) ? static_cast<std::size_t>(size) : 0;
   }
 
   /// Calls work(number), which must not throw, on each thread of the team. A smaller team would end the other threads.
@@ -53,7 +48,7 @@ class OpenMpTeam {
     runtime_.parallel(
         [](void* self) {
           const int number = runtime_.thread_number();
-          if (number == 1) known_ = pthread_getcpuclockid(pthread_self(), &clock_) == 0;  // The main thread waits.
+          if (number == 1) known_ = clock_.watch_this_thread();  // The main thread waits.
           (*static_cast<Work*>(self))(static_cast<std::size_t>(number));
         },
         &work, 0, 0);
@@ -68,23 +63,17 @@ class OpenMpTeam {
   }
 
  private:
+  /// True in the main thread of the process that has adopted a runtime.
   static bool is_main_thread() {
-    const pid_t process = process_.load(std::memory_order_acquire);
-    return process != 0 && syscall(SYS_gettid) == process;
+    const int id = main_thread_.load(std::memory_order_acquire);
+    return id != 0 && os::thread_id() == id;
   }
 
-  static inline Runtime runtime_{};              ///< Written once, before process_.
-  static inline std::atomic<pid_t> process_{0};  ///< That adopted it, or 0; atomic.
-  static inline bool at_work_ = false;           ///< The main thread is in run().
-  static inline bool known_ = false;             ///< clock_ is set.
-  static inline clockid_t clock_{};              ///< Of the team's second thread, which may have ended since.
-#else
-  static void adopt(const Runtime&) {}
-  static std::size_t available(bool) { return 0; }
-  template <class Work>
-  static void run(Work) {}
-  static void end() {}
-#endif
+  static inline Runtime runtime_{};                ///< Written once, before main_thread_.
+  static inline std::atomic<int> main_thread_{0};  ///< Of the process that adopted it, or 0; atomic.
+  static inline bool at_work_ = false;             ///< The main thread is in run().
+  static inline bool known_ = false;               ///< clock_ is set.
+  static inline os::ThreadClock clock_{};          ///< Of the team's second thread, which may have ended since.
 };
 
 }  // namespace gradquorum

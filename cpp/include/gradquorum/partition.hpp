@@ -11,6 +11,7 @@
 #include "gradquorum/pool.hpp"
 #include "gradquorum/sketch.hpp"
 #include "gradquorum/sort.hpp"
+#include "gradquorum/system.hpp"
 #include "gradquorum/threads.hpp"
 #include "gradquorum/threshold.hpp"
 
@@ -90,7 +91,7 @@ class Partition {
     for (std::size_t b = 0; b < num_spans_; ++b) {
       const Span span = part(range, b);
       if (counted_ && span.counts32 == nullptr && span.counts64 == nullptr) continue;
-      MemoryPool::discard(reinterpret_cast<const unsigned char*>(span.row & ~accumulated_tag), span.count * span.stride);
+      os::discard(reinterpret_cast<const unsigned char*>(span.row & ~accumulated_tag), span.count * span.stride);
     }
   }
 

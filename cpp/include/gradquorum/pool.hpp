@@ -8,19 +8,11 @@
 #include <atomic>
 #include <cstddef>
 #include <cstdint>
-#include <cstdlib>
 #include <mutex>
 #include <new>
 #include <utility>
 
-#if defined(__linux__)
-#include <sched.h>
-#include <sys/mman.h>
-#include <unistd.h>
-#endif
-#if defined(__unix__) || defined(__APPLE__)
-#include <pthread.h>
-#endif
+#include "gradquorum/system.hpp"
 
 #if defined(__SANITIZE_ADDRESS__)
 #define GRADQUORUM_ASAN
@@ -40,16 +32,6 @@ inline constexpr bool pool_keeps = false;  // Reuse would hide a use after free.
 #else
 inline constexpr bool pool_keeps = true;
 #endif
-
-/// The number of the core that runs this thread now, or 0 where the system does not tell. Good for speed only: the
-/// thread may be moved at any moment.
-inline std::size_t current_core() noexcept {
-#if defined(__linux__)
-  return static_cast<std::size_t>(std::max(sched_getcpu(), 0));
-#else
-  return 0;
-#endif
-}
 
 /// Figures of the pool at one moment.
 struct PoolStats {
@@ -75,7 +57,7 @@ class MemoryPool {
   /// The free lists for scratch of that size: the calling core's own, if its caches may still hold such a piece.
   static std::size_t scratch_shelf(std::size_t bytes) noexcept {
     if (bytes < own_from_bytes || bytes >= exact_bytes) return common_shelf;
-    return num_classes + current_core() % num_own_shelves * num_own_classes;
+    return num_classes + os::current_core() % num_own_shelves * num_own_classes;
   }
 
   /// A 64-byte-aligned piece of at least `bytes`, its true size in `capacity`; or std::bad_alloc.
@@ -146,17 +128,6 @@ class MemoryPool {
     return bytes;
   }
 
-  /// Gives the whole pages of a stretch of a live piece back to the system, where it can. What was in them is lost.
-  static void discard([[maybe_unused]] const unsigned char* begin, [[maybe_unused]] std::size_t bytes) noexcept {
-#if defined(__linux__)
-    static const std::uintptr_t page = static_cast<std::uintptr_t>(sysconf(_SC_PAGESIZE));
-    const std::uintptr_t address = reinterpret_cast<std::uintptr_t>(begin);
-    const std::uintptr_t first = (address + page - 1) / page * page;
-    const std::uintptr_t last = (address + bytes) / page * page;
-    if (first < last) madvise(reinterpret_cast<void*>(first), last - first, MADV_DONTNEED);
-#endif
-  }
-
   /// Sets the most bytes kept, and gives back what is above it.
   void set_cap(std::size_t bytes) noexcept {
     Free* dropped = nullptr;
@@ -202,10 +173,8 @@ class MemoryPool {
   /// Makes the pool, usable in forked children whatever other threads did at the time of the fork.
   static MemoryPool* make() {
     MemoryPool* const pool = new MemoryPool();  // Never deleted: see the class comment.
-#if defined(__unix__) || defined(__APPLE__)
-    pthread_atfork([] { instance().mutex_.lock(); }, [] { instance().mutex_.unlock(); },
-                   [] { instance().mutex_.unlock(); });
-#endif
+    os::at_fork([] { instance().mutex_.lock(); }, [] { instance().mutex_.unlock(); },
+                [] { instance().mutex_.unlock(); });
     return pool;
   }
 
@@ -225,21 +194,13 @@ class MemoryPool {
   }
 
   /// New memory, or null.
-  static void* from_system(std::size_t capacity) noexcept {
-    const bool huge = capacity >= huge_bytes;
-    void* piece = nullptr;  // Not by std::aligned_alloc, which macOS before 10.15 lacks.
-    if (posix_memalign(&piece, huge ? std::size_t{1} << 21 : 64, capacity) != 0) return nullptr;
-#if defined(__linux__)
-    if (huge) madvise(piece, capacity, MADV_HUGEPAGE);  // Only a hint: its failure is of no matter.
-#endif
-    return piece;
-  }
+  static void* from_system(std::size_t capacity) noexcept { return os::allocate(capacity, capacity >= huge_bytes); }
 
   /// Frees a list of pieces.
   static void to_system(Free* piece) noexcept {
     while (piece != nullptr) {
       Free* const next = piece->next;
-      std::free(piece);
+      os::release(piece);
       piece = next;
     }
   }

@@ -8,26 +8,18 @@
 #include <condition_variable>
 #include <cstddef>
 #include <cstdint>
-#include <cstdlib>
 #include <exception>
 #include <mutex>
 #include <new>
 #include <system_error>
 #include <thread>
 
-#if defined(__unix__) || defined(__APPLE__)
-#include <pthread.h>
-#include <signal.h>
-#endif
-#if defined(__linux__)
-#include <sched.h>
-#include <unistd.h>
-#endif
 #if defined(__x86_64__)
 #include <immintrin.h>
 #endif
 
 #include "gradquorum/openmp.hpp"
+#include "gradquorum/system.hpp"
 
 namespace gradquorum {
 
@@ -75,28 +67,6 @@ class [[maybe_unused]] FloatModes {
 
  private:
   const std::uint64_t before_;  ///< Modes of the thread before.
-};
-
-/// Threads that are started meanwhile get no signals: those are for the threads of the program.
-class [[maybe_unused]] SignalsBlocked {
- public:
-#if defined(__unix__) || defined(__APPLE__)
-  SignalsBlocked() {
-    sigset_t all;
-    sigfillset(&all);
-    pthread_sigmask(SIG_SETMASK, &all, &before_);
-  }
-  ~SignalsBlocked() { pthread_sigmask(SIG_SETMASK, &before_, nullptr); }
-#else
-  SignalsBlocked() = default;
-#endif
-  SignalsBlocked(const SignalsBlocked&) = delete;
-  SignalsBlocked& operator=(const SignalsBlocked&) = delete;
-
- private:
-#if defined(__unix__) || defined(__APPLE__)
-  sigset_t before_;  ///< Mask of the thread.
-#endif
 };
 
 /// How long a thread waits without sleeping: about what it takes to wake one on a busy host of virtual machines.
@@ -215,11 +185,9 @@ class ThreadPool {
   /// Makes it, and says what happens at exit and at a fork.
   static ThreadPool* make() {
     ThreadPool* const pool = new ThreadPool();
-    std::atexit([] { current().stop(); });
-#if defined(__unix__) || defined(__APPLE__)
+    os::join_at_exit([] { current().stop(); });
     // A child begins anew in the same place: its mutex may be locked for ever, its threads did not come along.
-    pthread_atfork(nullptr, nullptr, [] { new (&current()) ThreadPool(); });
-#endif
+    os::at_fork(nullptr, nullptr, [] { new (&current()) ThreadPool(); });
     return pool;
   }
 
@@ -289,7 +257,7 @@ class ThreadPool {
   void grow(std::size_t wanted) noexcept {
     wanted = std::min(wanted, max_helpers);
     if (num_helpers_ >= wanted) return;
-    const SignalsBlocked blocked;
+    const os::SignalsBlocked blocked;
     try {
       for (; num_helpers_ < wanted; ++num_helpers_) helpers_[num_helpers_] = std::thread([this] { help(); });
     } catch (const std::exception&) {  // The callers do the work alone.
@@ -303,18 +271,10 @@ class ThreadPool {
     return nullptr;
   }
 
-  /// Lets this thread run where the program's main thread may: it began where the thread that started it was bound to.
-  static void unbind() noexcept {
-#if defined(__linux__)
-    cpu_set_t cores;
-    if (sched_getaffinity(getpid(), sizeof cores, &cores) == 0) sched_setaffinity(0, sizeof cores, &cores);
-#endif
-  }
-
   /// The life of a helper.
   void help() noexcept {
     const FloatModes modes;
-    unbind();
+    os::unbind_thread();
     std::unique_lock<std::mutex> lock(mutex_);
     for (;;) {
       Job* job = nullptr;

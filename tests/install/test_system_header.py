@@ -1,0 +1,39 @@
+"""Only system.hpp knows the operating system, so a port has one file of C++ to change."""
+
+import re
+
+import pytest
+
+from tests.install.installing import ROOT
+
+SYSTEM_HEADER = ROOT / "cpp" / "include" / "gradquorum" / "system.hpp"
+# These come with the compiler or with nanobind. Those of the standard library have no dot in their names.
+PORTABLE_HEADER = re.compile(r"\w+|cpuid\.h|immintrin\.h|sanitizer/.*|nanobind/.*|gradquorum/.*|common\.hpp")
+SYSTEM_MACRO = re.compile(r"\b_+(?:WIN|MINGW|CYGWIN|MSC_|APPLE|MACH|linux|unix|GLIBC|POSIX|\w*BSD)\w*")
+
+
+def system_names(source):
+    """Return the headers and macros of operating systems that the C++ names."""
+    headers = re.findall(r'^\s*#\s*include\s*[<"](.+?)[>"]', source, re.MULTILINE)
+    return [name for name in headers if not PORTABLE_HEADER.fullmatch(name)] + SYSTEM_MACRO.findall(source)
+
+
+def test_core_and_bindings_name_a_system_in_one_header_only():
+    files = [*(ROOT / "cpp" / "include").rglob("*.?pp"), *(ROOT / "cpp" / "bind").rglob("*.?pp")]
+    found = {file: names for file in files if (names := system_names(file.read_text(encoding="utf-8")))}
+    assert list(found) == [SYSTEM_HEADER], found
+
+
+@pytest.mark.parametrize(
+    ("line", "name"),
+    [
+        ("#include <unistd.h>", "unistd.h"),
+        ("#  include <sys/mman.h>", "sys/mman.h"),
+        ('#include "windows.h"', "windows.h"),
+        ("#if defined(__linux__)", "__linux__"),
+        ("#ifdef _WIN32", "_WIN32"),
+        ("#elif __APPLE__", "__APPLE__"),
+    ],
+)
+def test_system_names_when_a_line_has_one_expect_it_found(line, name):
+    assert system_names(f"#include <cstddef>\n{line}\n") == [name]
