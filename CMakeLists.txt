@@ -2,13 +2,13 @@
 #   the Python extension gradquorum._native   (GRADQUORUM_PYTHON: AUTO, ON or OFF)
 #   the C++ tests, which need no Python        (GRADQUORUM_BUILD_TESTS)
 #
-# Without a compiler the package installs without its extension and runs on the reference engine. Only the *search* for a
-# compiler may fail in silence: once one is found, whatever goes wrong with it fails the install.
+# Without a compiler that can build the kernels, the package installs without its extension and runs on the reference engine.
+# Only the *search* for a compiler and cpp/probe.cpp may fail in that way: after them, whatever goes wrong fails the install.
 
 cmake_minimum_required(VERSION 3.18...4.0)
 project(gradquorum LANGUAGES NONE)
 
-set(GRADQUORUM_PYTHON AUTO CACHE STRING "Build the Python extension: AUTO (if there is a C++ compiler), ON or OFF")
+set(GRADQUORUM_PYTHON AUTO CACHE STRING "Build the Python extension: AUTO (if a C++ compiler can), ON or OFF")
 set_property(CACHE GRADQUORUM_PYTHON PROPERTY STRINGS AUTO ON OFF)
 option(GRADQUORUM_BUILD_TESTS "Build every cpp/tests/*.cpp as a test" OFF)
 set(GRADQUORUM_SANITIZE "" CACHE STRING "Sanitizers as for -fsanitize, e.g. address,undefined or thread")
@@ -48,8 +48,44 @@ if(CMAKE_SIZEOF_VOID_P LESS 8)
   return()
 endif()
 set(CMAKE_CXX_STANDARD 17)
-set(CMAKE_CXX_STANDARD_REQUIRED ON)
 set(CMAKE_CXX_EXTENSIONS OFF)
+
+# The same bits on every machine: no contraction to fused multiply-add, no reordering, no -march=native.
+# A square root that may set errno is not vectorised.
+set(core_options -ffp-contract=off -fno-fast-math -fno-math-errno)
+set(core_link_options "")
+if(MINGW)
+  set(core_link_options -static) # Python would not find MinGW's DLLs, even on the PATH.
+  if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
+    # GCC spills AVX registers as if the stack were aligned for them, which it is not on Windows. The assembler mends
+    # that from binutils 2.38 on. The kernels have more sections than a plain object file holds.
+    list(APPEND core_options -Wa,-muse-unaligned-vector-move -Wa,-mbig-obj)
+  endif()
+endif()
+
+if(MSVC) # Also clang-cl, which would ignore the options above.
+  set(can_build_kernels FALSE)
+  set(probe_output "It takes the options of Microsoft's compiler.")
+else()
+  try_compile(can_build_kernels "${CMAKE_CURRENT_BINARY_DIR}/probe" "${CMAKE_CURRENT_SOURCE_DIR}/cpp/probe.cpp"
+              COMPILE_DEFINITIONS ${core_options} LINK_OPTIONS ${core_link_options} OUTPUT_VARIABLE probe_output)
+endif()
+if(NOT can_build_kernels)
+  set(unable "${CMAKE_CXX_COMPILER} cannot build the kernels, which need C++17 and the extensions of GCC or Clang")
+  set(remedy "Install one of those, and name it in CXX.")
+  if(WIN32)
+    set(remedy "Install MinGW-w64's g++, put it on the PATH, and set CXX=g++ and CMAKE_GENERATOR=Ninja.")
+  endif()
+  if(GRADQUORUM_BUILD_TESTS OR NOT GRADQUORUM_PYTHON STREQUAL "AUTO")
+    message(STATUS "${probe_output}")
+    message(FATAL_ERROR "gradquorum: ${unable}. ${remedy}")
+  endif()
+  message(STATUS "gradquorum: ${unable}; installing without the native engine. "
+                 "The reference engine gives the same results, slowly. ${remedy}")
+  return()
+endif()
+
+set(CMAKE_CXX_STANDARD_REQUIRED ON) # Not before the probe: for an old compiler, CMake would stop there.
 set(THREADS_PREFER_PTHREAD_FLAG ON)
 find_package(Threads REQUIRED)
 
@@ -67,10 +103,8 @@ endif()
 add_library(gradquorum_core INTERFACE)
 target_include_directories(gradquorum_core INTERFACE "${CMAKE_CURRENT_SOURCE_DIR}/cpp/include")
 target_link_libraries(gradquorum_core INTERFACE Threads::Threads)
-# The same bits on every machine: no contraction to fused multiply-add, no reordering, no -march=native.
-# A square root that may set errno is not vectorised.
-target_compile_options(gradquorum_core INTERFACE $<$<CONFIG:Release>:-O3> -ffp-contract=off -fno-fast-math -fno-math-errno
-                       -Wall -Wextra)
+target_compile_options(gradquorum_core INTERFACE $<$<CONFIG:Release>:-O3> ${core_options} -Wall -Wextra)
+target_link_options(gradquorum_core INTERFACE ${core_link_options})
 
 # --- C++ tests --------------------------------------------------------------------------------------------------------
 
@@ -109,6 +143,9 @@ if(GRADQUORUM_PYTHON)
   set(module_options STABLE_ABI NB_STATIC NOMINSIZE) # without NOMINSIZE nanobind compiles with -Os
   if(GRADQUORUM_SANITIZE)
     list(APPEND module_options NOSTRIP)
+  endif()
+  if(MINGW)
+    add_compile_definitions(MS_WIN64=) # Older headers of Python define it only for Microsoft's compiler.
   endif()
   nanobind_add_module(_native ${module_options} ${bind_sources})
   target_link_libraries(_native PRIVATE gradquorum_core ${CMAKE_DL_LIBS})

@@ -33,7 +33,7 @@ NEWEST := .venv-newest
 OLDEST := .venv-oldest
 VENVS := $(MAIN) $(ALL) $(SANITIZED) $(NEWEST) $(OLDEST)
 
-NATIVE_INPUTS := pyproject.toml CMakeLists.txt src/gradquorum/_version.py \
+NATIVE_INPUTS := pyproject.toml CMakeLists.txt cpp/probe.cpp src/gradquorum/_version.py \
                  $(shell find cpp/include cpp/bind -type f 2>/dev/null) $(wildcard cpp/include/* cpp/bind)
 
 # The compiler that CMake will find (it looks at the environment's CXX first), or nothing.
@@ -352,6 +352,8 @@ accept-instructions: $(MAIN)/.package ## accept the instruction counts of this c
 clean: ## remove environments, builds and caches
 	rm -rf $(VENVS) build dist .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
 	find src tests benchmarks -type d -name __pycache__ -prune -exec rm -rf {} + 2>/dev/null || true
+
+include tests/systems/systems.mk
 
 # --- builds without their tests, which .ci/run makes ahead of time ----------------------------------------------------
 
