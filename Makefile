@@ -353,7 +353,7 @@ clean: ## remove environments, builds and caches
 	rm -rf $(VENVS) build dist .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
 	find src tests benchmarks -type d -name __pycache__ -prune -exec rm -rf {} + 2>/dev/null || true
 
-include tests/systems/systems.mk
+include tests/systems/systems.mk tests/systems/python.mk
 
 # --- builds without their tests, which .ci/run makes ahead of time ----------------------------------------------------
 

@@ -23,7 +23,7 @@ from gradquorum.api import autosave
 from gradquorum.targets.ray.local_cluster import local_cluster
 from tests.support import TARGETS, TIMEOUT, available_engines, servers
 
-pytest_plugins = ["pytester", "tests.tiers"]
+pytest_plugins = ["pytester", "tests.tiers", "tests.systems.selection"]
 
 settings.register_profile(
     "quick", max_examples=150, stateful_step_count=40, derandomize=True, deadline=None, print_blob=True,

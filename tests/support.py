@@ -17,11 +17,12 @@ import gradquorum as gq
 import gradquorum.core.engine
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.records import ReducerSpec
+from gradquorum.core.system.support import is_linux
 from gradquorum.targets.local import LocalTarget
 
-TARGETS = ["local", "process"] if sys.platform == "linux" else ["local"]
+TARGETS = ["local", "process"] if is_linux() else ["local"]
 """Where rounds can live; a further target adds its name here."""
-if importlib.util.find_spec("ray") is not None:
+if is_linux() and importlib.util.find_spec("ray") is not None:
     TARGETS.append("ray")
 
 servers = {}

@@ -83,7 +83,7 @@ def test_accumulators_page_names_every_argument_of_the_constructor_and_every_sta
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="servers need Linux")
+@pytest.mark.linux
 def test_accumulators_three_processes_print_what_its_threads_print(tmp_path):
     (tmp_path / "program.py").write_text(manual.block("accumulator-processes"))
     done = subprocess.run([sys.executable, "program.py"], cwd=tmp_path, capture_output=True, text=True, timeout=100)

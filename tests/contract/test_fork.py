@@ -101,8 +101,6 @@ with contextlib.ExitStack() as stack:
 @pytest.mark.parametrize("house", ["local", "hosted", "process"])
 @pytest.mark.slow
 def test_forked_child_that_ends_inside_of_with_blocks_ends_as_it_wants_and_closes_nothing(house):
-    if house != "local" and sys.platform != "linux":
-        pytest.skip("several processes need Linux")
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", ENDS_INSIDE, house]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert done.stdout.split() == ["7", "False", "1"], done.stderr

@@ -2,7 +2,6 @@
 
 import io
 import os
-import sys
 
 import numpy as np
 import pytest
@@ -100,7 +99,7 @@ def test_this_machine_has_some_of_its_memory_available():
     assert 0 < memory.available_bytes() <= os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="several processes need Linux")
+@pytest.mark.linux
 def test_table_is_refused_above_the_limit_but_not_for_memory_that_is_in_use(machine):
     machine("0::/job/task", V2.format("/"), v2("/job", 20, 19))
     assert gq.shared_table(4 * MiB, "float32").nbytes == 16 * MiB  # most of its pages may never be written to
@@ -109,7 +108,7 @@ def test_table_is_refused_above_the_limit_but_not_for_memory_that_is_in_use(mach
             gq.shared_table(size, "float32", consistent=consistent)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="several processes need Linux")
+@pytest.mark.linux
 @pytest.mark.parametrize("name", ["v2, Slurm job above its task", "v1, container"])
 def test_server_refuses_what_the_limit_leaves_no_room_for(machine, name):
     machine(*MACHINES[name])

@@ -1,14 +1,13 @@
 """A read of a board counts only if it met no write."""
 
 import os
-import sys
 
 import pytest
 
 import gradquorum as gq
 from gradquorum.core.system.board import Board
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="it looks at /proc")
+pytestmark = pytest.mark.linux(reason="it looks at /proc")
 
 
 @pytest.mark.parametrize("fails", [False, True])

@@ -1,6 +1,5 @@
 """When the log of an open round is looked at, and merged."""
 
-import sys
 from itertools import pairwise
 
 import numpy as np
@@ -29,7 +28,7 @@ def test_log_not_worth_merging_is_looked_at_again_only_when_it_has_grown_by_a_te
     assert min(grown) > 1.099
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="several processes need Linux")
+@pytest.mark.linux
 @pytest.mark.parametrize("num_rows", [10, 500, 4096, 20_000])
 @pytest.mark.parametrize("num_new", [0, 0.39], ids=["the same ids", "nearly worth merging"])
 def test_server_uses_the_mib_beside_the_distinct_rows_and_no_more_than_is_promised(num_rows, num_new):

@@ -1,7 +1,5 @@
 """`consume` gives what `merge` gives, gives memory back on the way, and loses nothing when it fails."""
 
-import sys
-
 import numpy as np
 import pytest
 
@@ -43,7 +41,7 @@ def test_consumed_when_merged_before_expect_the_same(width, num_rows, compacted)
     assert_same(reducer.consume(blocks, (width,), 4, kept), want)  # as when the first was cut off
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere the memory stays until the blocks are gone")
+@pytest.mark.linux(reason="elsewhere the memory stays until the blocks are gone")
 def test_consumed_expect_the_blocks_to_have_given_back_what_the_result_takes():
     reducer = NATIVE.sparse_reducer(SPEC)
     blocks = blocks_of(reducer)
@@ -53,7 +51,7 @@ def test_consumed_expect_the_blocks_to_have_given_back_what_the_result_takes():
     assert 0.7 * len(indices) < given_back < len(indices) + RANGE_ROWS
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere the memory stays until the blocks are gone")
+@pytest.mark.linux(reason="elsewhere the memory stays until the blocks are gone")
 def test_consumed_when_some_were_merged_before_expect_only_those_to_have_given_back_theirs():
     reducer = NATIVE.sparse_reducer(SPEC)
     blocks = blocks_of(reducer)

@@ -1,7 +1,5 @@
 """A control operation is defined once: it reaches the round of a server without any code of its own."""
 
-import sys
-
 import msgspec
 import pytest
 
@@ -14,7 +12,7 @@ from gradquorum.targets.process.protocol import messages as m
 from gradquorum.targets.process.protocol.control import from_control
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="servers need Linux")
+@pytest.mark.linux
 @pytest.mark.parametrize("worker", ["w\udcff", "7", 7, 2**70])
 def test_new_operation_travels_with_its_arguments_and_its_result(monkeypatch, server, worker):
     class Ahead(control.Operation[tuple[int, bool]], frozen=True):

@@ -90,7 +90,7 @@ def list_position(round_):
     return lambda handle: list(round_._handles).index(handle)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="servers need Linux")
+@pytest.mark.linux
 def test_releasing_a_handle_for_each_worker_of_a_session_is_linear():
     from gradquorum.targets.process.server.sessions import Session
 

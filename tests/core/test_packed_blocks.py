@@ -1,6 +1,5 @@
 """A block written to memory, and memory read as one: the layout is that of `parts.py`, and nothing said is believed."""
 
-import sys
 import weakref
 
 import ml_dtypes
@@ -10,15 +9,14 @@ import pytest
 import gradquorum as gq
 from gradquorum.core.engine import get_engine
 from gradquorum.core.engine.records import ReducerSpec
+from gradquorum.core.inputs.validation import check_sparse
+from gradquorum.targets.process.protocol.layout import arrays_of, gradient_parts, write
 from tests.support import assert_same_bits, available_engines
 
 pytestmark = [
     pytest.mark.skipif("native" not in available_engines(), reason="only the native engine packs blocks"),
-    pytest.mark.skipif(sys.platform != "linux", reason="several processes need Linux"),
+    pytest.mark.linux,
 ]
-if sys.platform == "linux":
-    from gradquorum.core.inputs.validation import check_sparse
-    from gradquorum.targets.process.protocol.layout import arrays_of, gradient_parts, write
 
 DTYPES = [np.dtype(name) for name in ("float32", "float64", "complex64", "int64")]
 NARROW = [np.dtype("float16"), np.dtype(ml_dtypes.bfloat16)]

@@ -9,7 +9,7 @@ import pytest
 
 pytest.importorskip("gradquorum._native", exc_type=ImportError)
 pytestmark = [
-    pytest.mark.skipif(sys.platform != "linux", reason="relies on how Linux finds functions of libraries"),
+    pytest.mark.linux(reason="relies on how Linux finds functions of libraries"),
     pytest.mark.skipif(shutil.which("c++") is None, reason="needs a C++ compiler"),
     pytest.mark.skipif("LD_PRELOAD" in os.environ, reason="sanitizers have an operator new of their own"),
 ]

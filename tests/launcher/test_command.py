@@ -95,6 +95,6 @@ def test_failure_to_switch_on_is_one_warning_and_the_program_runs():
 def test_huge_pages_are_asked_for_unless_the_user_has_chosen(setting, users, expected, monkeypatch):
     if setting:
         Path("enabled").write_text(setting)
-    monkeypatch.setattr(command, "_HUGE_PAGES_SETTING", "enabled")
+    monkeypatch.setattr("gradquorum.core.system.huge_pages._SETTING", "enabled")
     monkeypatch.setattr(os, "environ", users)
     assert command._environment([], "").get("THP_MEM_ALLOC_ENABLE") == expected

@@ -13,7 +13,6 @@ import pytest
 from tests.launcher.support import PYTHON, RUN, finish, outcome
 from tests.support import TIMEOUT
 
-posix = pytest.mark.skipif(sys.platform == "win32", reason="needs the signals and commands of POSIX")
 both_ways = pytest.mark.parametrize("python", [PYTHON, ["env", *PYTHON]], ids=["become", "wait"])
 
 OUR_VARIABLES = {"PYTHONPATH", "THP_MEM_ALLOC_ENABLE", "GRADQUORUM_RUN", "GRADQUORUM_RUN_NOTES", "GRADQUORUM_RUN_PID"}
@@ -42,7 +41,7 @@ def test_script_sees_the_same(words):
     assert portrait(*RUN, "--quiet", *words.split()) == portrait(*PYTHON, *words.split())
 
 
-@posix
+@pytest.mark.posix
 def test_installed_script_sees_the_same():
     Path("train").write_text(f"#!{sys.executable}\n{Path('train').read_text()}")
     Path("train").chmod(0o755)
@@ -50,7 +49,7 @@ def test_installed_script_sees_the_same():
     assert portrait(*RUN, "--quiet", "train", variables=variables) == portrait("train", variables=variables)
 
 
-@posix
+@pytest.mark.posix
 def test_script_below_another_command_sees_only_another_parent():
     with open(os.devnull) as file:
         command, options = ["nohup", *PYTHON, "train.py"], {"pass_fds": [file.fileno()]}
@@ -89,7 +88,7 @@ def test_script_with_pytorch_sees_only_a_few_more_modules():
     assert len(added) < 60, added
 
 
-@posix
+@pytest.mark.posix
 @both_ways
 @pytest.mark.parametrize("code", ["exit(3)", "1 / 0", "(", "raise KeyboardInterrupt", "os.kill(os.getpid(), 9)"])
 def test_program_ends_with_the_same_status_and_traceback(python, code):
@@ -97,7 +96,7 @@ def test_program_ends_with_the_same_status_and_traceback(python, code):
     assert outcome(finish(*RUN, "--quiet", *python, "train.py")) == outcome(finish(*python, "train.py"))
 
 
-@posix
+@pytest.mark.posix
 @both_ways
 @pytest.mark.parametrize("name", ["SIGINT", "SIGTERM", "SIGUSR1"])
 def test_signal_to_the_command_reaches_the_program(python, name):
@@ -122,7 +121,7 @@ def test_program_succeeds_although_nobody_reads_our_last_line():
     assert process.returncode == 0
 
 
-@posix
+@pytest.mark.posix
 @both_ways
 def test_ctrl_c_in_a_terminal_arrives_once(python):
     Path("train.py").write_text(

@@ -9,7 +9,7 @@ import pytest
 
 pytest.importorskip("gradquorum._native", exc_type=ImportError)
 pytestmark = [
-    pytest.mark.skipif(sys.platform != "linux", reason="relies on how glibc registers what is done at a fork"),
+    pytest.mark.linux(reason="relies on how glibc registers what is done at a fork"),
     pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler"),
 ]
 

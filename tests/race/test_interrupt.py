@@ -254,7 +254,7 @@ def test_timeout_error_of_a_signal_handler_comes_out_of_a_wait_and_ends_nothing_
 
 
 @pytest.mark.parametrize("backlog", [0, 1], ids=["not accepted", "accepted, not answered"])
-@pytest.mark.skipif(sys.platform != "linux", reason="servers need Linux")
+@pytest.mark.linux
 def test_timeout_error_of_a_signal_handler_comes_out_of_connecting(tmp_path, alarm, backlog):
     path = str(tmp_path / "silent")
     with socket.socket(socket.AF_UNIX) as listener, socket.socket(socket.AF_UNIX) as first:

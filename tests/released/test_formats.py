@@ -7,7 +7,6 @@ was cut off, and as Ray keeps them. The other files of format 1 are in the recor
 import json
 import math
 import shutil
-import sys
 from pathlib import Path
 
 import msgspec
@@ -38,7 +37,7 @@ def test_file_of_format_2_delivers_the_same_bits(name, engine):
         assert samples.drain(acc) == EXPECTED[name]
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="servers need Linux")
+@pytest.mark.linux
 def test_folder_with_journals_delivers_the_same_bits(tmp_path):
     folder = shutil.copytree(FORMATS / "2" / "server", tmp_path / "rounds")
     assert all((folder / f"{name}.journal").stat().st_size for name in EXPECTED)
@@ -68,7 +67,7 @@ def test_file_of_a_keyed_round_loads(engine):
         keyed_round(group)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="servers need Linux")
+@pytest.mark.linux
 def test_journal_of_a_keyed_round_is_replayed(tmp_path):
     folder = shutil.copytree(FORMATS / "2" / "keyed" / "server", tmp_path / "rounds")
     assert (folder / "hashes.journal").stat().st_size

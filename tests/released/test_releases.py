@@ -5,7 +5,6 @@ import json
 import pickle
 import re
 import shutil
-import sys
 from pathlib import Path
 
 import pytest
@@ -18,8 +17,6 @@ RELEASES = sorted(file.parent for file in Path(__file__).parent.glob("*/names.js
 MODULES = [
     pytest.param(name, marks=[pytest.mark.frameworks] if needs else []) for name, needs in surface.MODULES.items()
 ]
-
-needs_server = pytest.mark.skipif(sys.platform != "linux", reason="servers need Linux")
 
 
 @pytest.fixture(params=RELEASES, ids=lambda folder: folder.name)
@@ -90,7 +87,7 @@ def test_saved_round_delivers_the_same_bits(release, name, engine):
         assert samples.drain(acc) == read(release, "rounds")[name]
 
 
-@needs_server
+@pytest.mark.linux
 def test_folder_of_a_server_opens_and_pickled_handles_attach_to_it(release, tmp_path):
     with gq.Server(checkpoint=shutil.copytree(release / "server", tmp_path / "rounds")) as server:
         for name, text in read(release, "handles").items():

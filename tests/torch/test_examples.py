@@ -52,7 +52,7 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.skipif(sys.platform != "linux", reason="the process target is for Linux")
+@pytest.mark.linux
 def test_torch_recommender_learns(tmp_path):
     pytest.importorskip("torch")
     lines = output_of(run(ROOT / "examples" / "torch_recommender.py", tmp_path / "whole")).splitlines()
@@ -62,7 +62,7 @@ def test_torch_recommender_learns(tmp_path):
 
 @pytest.mark.soak_only
 @pytest.mark.timeout(300)
-@pytest.mark.skipif(sys.platform != "linux", reason="the process target is for Linux")
+@pytest.mark.linux
 def test_torch_recommender_ends_with_the_same_bits_after_a_kill(tmp_path):
     torch = pytest.importorskip("torch")
     example = ROOT / "examples" / "torch_recommender.py"
@@ -74,7 +74,7 @@ def test_torch_recommender_ends_with_the_same_bits_after_a_kill(tmp_path):
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.skipif(sys.platform != "linux", reason="the process target is for Linux")
+@pytest.mark.linux
 def test_matrix_factorisation_of_the_page_on_training(tmp_path):
     pytest.importorskip("torch")
     code = block("backups-torch")
@@ -88,7 +88,7 @@ def test_matrix_factorisation_of_the_page_on_training(tmp_path):
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.skipif(sys.platform != "linux", reason="the process target is for Linux")
+@pytest.mark.linux
 def test_saving_and_resuming_of_the_page_on_training(tmp_path):
     pytest.importorskip("torch")
     code, save, load = block("backups-torch"), block("backups-save"), block("backups-load")
@@ -139,14 +139,14 @@ def test_update_with_clipping_and_a_scheduler_of_the_page_on_training():
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.skipif(sys.platform != "linux", reason="the process target is for Linux")
+@pytest.mark.linux
 def test_torch_dlrm():
     pytest.importorskip("torch")
     output = output_of(run(ROOT / "examples" / "torch_dlrm.py", OMP_NUM_THREADS="1"))
     assert float(output.removeprefix("accuracy ")) > 0.85  # the dense features alone give 0.62
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="the process target is for Linux")
+@pytest.mark.linux
 @pytest.mark.soak_only
 def test_torch_dlrm_with_the_checkpoint_that_the_page_advises_resumes_after_a_kill(tmp_path):
     pytest.importorskip("torch")
@@ -176,7 +176,7 @@ def test_torch_dlrm_is_a_program_for_one_process_with_the_changes_on_the_page(ca
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.skipif(sys.platform != "linux", reason="the process target is for Linux")
+@pytest.mark.linux
 def test_jax_word_vectors_learns_and_compiles_once_in_each_worker(tmp_path):
     pytest.importorskip("jax")
     code = (ROOT / "examples" / "jax_word_vectors.py").read_text(encoding="utf-8")

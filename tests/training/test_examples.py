@@ -2,7 +2,6 @@
 
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -15,7 +14,7 @@ EXAMPLE = Path(__file__).parents[2] / "examples" / "matrix_factorisation.py"
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="servers need Linux")
+@pytest.mark.linux
 def test_matrix_factorisation_learns_the_same_on_any_number_of_workers():
     one, four = (
         subprocess.run([*STRICT_PYTHON, EXAMPLE, *arguments], capture_output=True, text=True, timeout=100)
@@ -29,7 +28,7 @@ def test_matrix_factorisation_learns_the_same_on_any_number_of_workers():
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="servers need Linux")
+@pytest.mark.linux
 def test_example_of_the_documentation_does_what_it_says(tmp_path):
     code = block("backups")
     check = """
@@ -42,7 +41,7 @@ def test_example_of_the_documentation_does_what_it_says(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="servers need Linux")
+@pytest.mark.linux
 def test_example_of_the_documentation_resumes_after_a_kill(tmp_path):
     (tmp_path / "program.py").write_text(block("backups"))
     assert steps_after_kill("program.py", tmp_path, 120) == list(range(100, 200))

@@ -1,7 +1,6 @@
 """The pieces of programs on the pages about backup workers and servers, each with the rest of a program around it."""
 
 import contextlib
-import sys
 import tempfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -12,8 +11,6 @@ import pytest
 import gradquorum as gq
 from tests.manual import block
 from tests.support import TIMEOUT
-
-needs_server = pytest.mark.skipif(sys.platform != "linux", reason="servers need Linux")
 
 
 def test_workers_that_have_left_are_started_again():
@@ -39,7 +36,7 @@ def test_workers_that_have_left_are_started_again():
     assert [one.result(TIMEOUT) for one in works] == [None] * 5
 
 
-@needs_server
+@pytest.mark.linux
 def test_old_round_is_ended_if_there_is_one():
     with gq.Server() as server:
         names = {"gq": gq, "contextlib": contextlib, "address": server.address}
@@ -50,7 +47,7 @@ def test_old_round_is_ended_if_there_is_one():
             old.apply_grad([0], [[1.0]])
 
 
-@needs_server
+@pytest.mark.linux
 @pytest.mark.slow
 def test_chief_and_workers_train_a_shared_table_on_a_server():
     has_table = threading.Event()

@@ -44,6 +44,7 @@ from gradquorum.core.rounds.activity import Recording
 from gradquorum.core.rounds.arrivals import ArrivalReport
 from gradquorum.core.rounds.records import ApplyOptions, Merged
 from gradquorum.core.system.clock import Deadline
+from gradquorum.core.system.forks import at_fork
 from gradquorum.core.values.receipts import ApplyReceipt, ApplyStatus
 from gradquorum.targets.factory import open_shared, open_target
 from gradquorum.targets.futures import LongWait
@@ -69,7 +70,7 @@ def _after_fork() -> None:
         accumulator._target = InheritedTarget(accumulator._target, accumulator._spec)
 
 
-os.register_at_fork(after_in_child=_after_fork)
+at_fork(after_in_child=_after_fork)
 
 
 class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import functools
 import importlib
-import os
 import sys
 from collections.abc import Iterable, Mapping
 
 from gradquorum.api.legacy_names import set_public_module
+from gradquorum.core.system.forks import at_fork
 from gradquorum.core.system.locks import new_rlock
 
 _loading = new_rlock()
@@ -20,8 +20,7 @@ def _after_fork() -> None:
     _loading = new_rlock()
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_after_fork)
+at_fork(after_in_child=_after_fork)
 
 
 def resolve(package: str, homes: Mapping[str, str], name: str) -> object:

@@ -16,6 +16,7 @@ from gradquorum.core.errors import InvalidArgumentError, ParametersClosedError, 
 from gradquorum.core.inputs.arguments import check_choice, check_count, check_timeout
 from gradquorum.core.inputs.arrays import as_integer
 from gradquorum.core.system.locks import new_lock, try_acquire
+from gradquorum.core.system.support import require_keyed_tables
 from gradquorum.core.values.norms import check_max_norm
 from gradquorum.tables import settings
 from gradquorum.tables.checkpoint import check_names, has_checkpoint
@@ -99,6 +100,8 @@ class Parameters:
         optimizers, inits = settings.check_optimizers(tables, optimizer), settings.check_inits(tables, init)
         seed = as_integer("seed", seed)
         keyings = settings.check_keyings(tables, init, seed, admit_after, evict_after)
+        if group._target.address is None and any(spec.is_keyed for spec in tables.values()):
+            require_keyed_tables()
         if max_norm is not None:
             max_norm = check_max_norm(max_norm)
         folder = None if checkpoint is None else settings.check_folder("checkpoint", checkpoint)

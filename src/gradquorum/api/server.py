@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import os
-import sys
 import threading
 from collections.abc import Mapping
 from typing import Any, Literal, NoReturn, Self, TypedDict, Unpack, overload
 
 from gradquorum.api.accumulators import ConditionalAccumulator, SparseConditionalAccumulator
 from gradquorum.api.groups import AccumulatorGroup
-from gradquorum.core.errors import GradQuorumError, InvalidArgumentError
+from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arguments import check_count
 from gradquorum.core.inputs.specs import AbstractSpec, EngineName, Reduction, RoundSpec
 from gradquorum.core.inputs.staleness import Staleness
+from gradquorum.core.system.support import require_processes
 from gradquorum.targets.interface import AbstractServer, AbstractTarget
 
 # Not lazily: a child that is forked while another thread imports the client would wait for that import for ever.
@@ -120,8 +120,7 @@ class Server(AbstractServer):
         checkpoint: str | os.PathLike[str] | None = None,
         checkpoint_every: float = 30.0,
     ) -> None:
-        if sys.platform != "linux":
-            raise GradQuorumError(f"several processes need Linux, and this is {sys.platform}; use the local target")
+        require_processes("Server", "use threads and the local target")
         if max_bytes is not None:
             max_bytes = check_count("max_bytes", max_bytes, or_none=True)
         if checkpoint is not None and not (isinstance(checkpoint, (str, os.PathLike)) and os.fspath(checkpoint)):

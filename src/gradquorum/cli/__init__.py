@@ -10,6 +10,7 @@ import sys
 from collections.abc import Sequence
 
 from gradquorum.cli.output import drop_output
+from gradquorum.core.errors import UnsupportedSystemError
 from gradquorum.launcher.command import run
 
 __all__ = ["main"]
@@ -72,4 +73,7 @@ def _run(words: list[str]) -> int:
     except click.ClickException as error:
         print(f"gradquorum: {error.format_message()}", file=sys.stderr)
         return error.exit_code
+    except UnsupportedSystemError as error:
+        print(f"gradquorum: {error}", file=sys.stderr)
+        return 1
     return 0

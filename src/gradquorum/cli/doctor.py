@@ -8,7 +8,6 @@ import importlib.metadata
 import importlib.util
 import os
 import platform
-import sys
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -19,6 +18,9 @@ from click.exceptions import Exit
 
 import gradquorum as gq
 from gradquorum.core.engine import available_engines
+from gradquorum.core.errors import UnsupportedSystemError
+from gradquorum.core.system.cores import num_cores
+from gradquorum.core.system.support import how_to_compile, require_processes, require_ray
 from gradquorum.pool.calls import call_each
 from gradquorum.pool.processes import ProcessCrew
 
@@ -36,7 +38,8 @@ _EXTRAS = {
 def doctor() -> None:
     """Check the engine, the server, a worker and the installed extras. A bug report should have what this prints.
 
-    The exit status is 1 if something does not work. An extra that is not installed is no fault.
+    The exit status is 1 if something does not work. An extra that is not installed is no fault, and neither is a part
+    that needs another system.
     """
     required = [line.partition(">")[0] for line in importlib.metadata.requires("gradquorum") or () if ";" not in line]
     versions = ", ".join(f"{name} {importlib.metadata.version(name)}" for name in required if name != "numpy")
@@ -53,6 +56,8 @@ def doctor() -> None:
     for name, check in checks.items():
         try:
             mark, words = "ok", check()
+        except UnsupportedSystemError as error:
+            mark, words = "no", str(error)
         except Exception as error:
             mark, words, has_failed = "FAILED", f"{type(error).__name__}: {error}", True
         click.echo(f"{name:12}{mark:8}{words}")
@@ -75,13 +80,12 @@ def _check_engine() -> str:
     if len(set(results.values())) > 1:
         raise RuntimeError("the engines give different results")
     if "native" not in results:
-        return "reference, which is slow; with a C++ compiler: pip install --force-reinstall --no-cache-dir ..."
-    return f"native, on {len(os.sched_getaffinity(0)) if hasattr(os, 'sched_getaffinity') else os.cpu_count()} cores"
+        return f"reference, which is slow. For the native one, {how_to_compile()}"
+    return f"native, on {num_cores()} cores"
 
 
 def _check_processes() -> str:
-    if sys.platform != "linux":
-        return "not on this system: they need Linux"
+    require_processes("servers, pools and keyed tables", "all else works in one process")
     with gq.Server() as server:
         if _merge(gq.engine_name, server.address) != _merge(gq.engine_name):  # by name: no warning that it is slow
             raise RuntimeError("a server gives another result")
@@ -101,6 +105,8 @@ def _check_run() -> str:
 
 
 def _check_extra(package: str, module: str) -> str:
+    if package == "ray":
+        require_ray()
     adapter = importlib.import_module(module)
     for name in getattr(adapter, "__all__", ()):
         getattr(adapter, name)  # Some are loaded only now.

@@ -15,6 +15,7 @@ import click
 import gradquorum as gq
 from gradquorum.api.base import AbstractAccumulator
 from gradquorum.cli.memory import CURE, brief_shortages, explain_shortage, on_thread_shortage
+from gradquorum.core.system.support import require_processes, require_ray
 from gradquorum.pool.actors import ActorCrew
 from gradquorum.pool.calls import call_each
 from gradquorum.pool.crew import worker_environment
@@ -52,6 +53,10 @@ def count_workers(workers: int | None, processes: int | None, on_ray: bool) -> i
         )
     if on_ray and processes is not None:
         raise click.BadParameter("it goes with --workers, not with --processes", param_hint="'--ray'")
+    if processes is not None:
+        require_processes("--processes", "give --workers, which starts threads")
+    if on_ray:
+        require_ray()
     if on_ray and importlib.util.find_spec("ray") is None:
         raise click.BadParameter("it needs Ray: pip install ray", param_hint="'--ray'")
     return processes or workers or 4

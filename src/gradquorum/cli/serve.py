@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import os
 import signal
@@ -12,12 +11,13 @@ import click
 
 from gradquorum.cli.output import drop_output
 from gradquorum.core.errors import GradQuorumError
+from gradquorum.core.system.limits import allow_most_open_files
+from gradquorum.core.system.support import require_processes
 
 _MAX_KEY_BYTES = 4096
 _EVERY_SECONDS = 30.0
 _MAX_PORT = 65535
 _STDERR = 2
-_ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
 def _host_and_port(_context: click.Context, _option: click.Parameter, text: str | None) -> tuple[str, int] | None:
@@ -80,15 +80,15 @@ def serve(
     """
     if every is not None and checkpoint is None:
         raise click.UsageError("--every needs --checkpoint")
-    import resource  # not on Windows
-
+    require_processes("serve", "use threads and the local target")
     from gradquorum.api.server import Server
     from gradquorum.core.system.threads import SignalSafeEvent
 
     _fill_standard_streams()
     logging.basicConfig(format="%(asctime)s %(levelname)s: %(message)s")
     stopped = SignalSafeEvent()
-    for number in _ENDING:
+    ending = signal.SIGTERM, signal.SIGINT, signal.SIGHUP
+    for number in ending:
         if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # respect nohup
             signal.signal(number, lambda *_: stopped.set())
     authkey = read_key(authkey_file)
@@ -104,10 +104,8 @@ def serve(
         raise click.ClickException(str(error)) from None
     try:
         with server:
-            _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-            with contextlib.suppress(ValueError):  # Linux can refuse even the current hard limit
-                resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # each client takes three or more
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, _ENDING)  # the parent may have blocked them
+            allow_most_open_files()  # each client takes three or more
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, ending)  # the parent may have blocked them
             if metrics is not None:
                 _say(f"gradquorum serve: metrics at {_serve_metrics(server.address, authkey, *metrics)}")
             _say(f"gradquorum serve: listening at {server.address}")

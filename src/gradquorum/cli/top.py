@@ -22,6 +22,7 @@ from gradquorum.cli.serve import read_key
 from gradquorum.core.errors import GradQuorumError
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.stats import short_label, summarize, table_lines
+from gradquorum.core.system.support import require_ray
 from gradquorum.core.values.text import in_digits, printable
 from gradquorum.targets.interface import PRIVATE
 from gradquorum.targets.status import RoundStatus, Status
@@ -78,6 +79,7 @@ def _watching(address: str, authkey_file: Path | None) -> Iterator[Callable[[], 
     if address == "ray" and not Path(address).is_socket():
         from gradquorum.targets.ray.client import status
 
+        require_ray()
         if authkey_file is not None:
             raise click.BadParameter("it is for a server, not for Ray: leave it out", param_hint="'--authkey-file'")
         with status.joined_cluster():

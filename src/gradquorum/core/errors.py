@@ -91,6 +91,10 @@ class ParametersClosedError(ClosedError):
     """The parameters have been closed. A worker whose training has ended, too, takes that for its end."""
 
 
+class UnsupportedSystemError(GradQuorumError):
+    """This part of the library needs Linux. Nothing has changed."""
+
+
 class CheckpointError(GradQuorumError, OSError):
     """An automatic save was refused: it would have replaced another training's checkpoint, or finite numbers by NaNs.
 

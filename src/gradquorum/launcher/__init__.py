@@ -5,5 +5,5 @@
     startup/       goes on the `PYTHONPATH`; each Python then calls `enable` once it has imported PyTorch
     notes.py       what the processes tell each other, so that one line can say why nothing got faster
 
-All of it uses only the standard library, because its imports delay the program.
+It imports neither NumPy nor any other package, because its imports delay the program.
 """

@@ -6,6 +6,7 @@ import os
 import sys
 import tempfile
 
+from gradquorum.core.system import children, huge_pages
 from gradquorum.launcher import notes, program
 
 SUMMARY = "Run a PyTorch program with faster steps on its embedding tables."
@@ -27,7 +28,6 @@ Options:
   --help      Show this message and exit."""
 
 _STARTUP_FOLDER = os.path.join(os.path.dirname(os.path.abspath(__file__)), "startup")
-_HUGE_PAGES_SETTING = "/sys/kernel/mm/transparent_hugepage/enabled"
 
 
 def run(words: list[str]) -> int:
@@ -41,7 +41,7 @@ def run(words: list[str]) -> int:
     if words and words[0] == "--":
         del words[0]
     try:
-        return program.end_like(_launch(program.find(words), options))
+        return children.end_like(_launch(program.find(words), options))
     except program.LaunchError as error:
         print(f"gradquorum run: {error}", file=sys.stderr)
         return error.status
@@ -75,19 +75,11 @@ def _environment(options: list[str], notes_path: str) -> dict[str, str]:
         notes.PATH_VARIABLE: notes_path,
         notes.PROCESS_VARIABLE: str(os.getpid()),
     }
-    if _has_huge_pages_on_request():
+    if huge_pages.mode() == "madvise":
         environment.setdefault("THP_MEM_ALLOC_ENABLE", "1")
     if _has_replaced_c_locale():
         del environment["LC_CTYPE"]
     return environment
-
-
-def _has_huge_pages_on_request() -> bool:
-    try:
-        with open(_HUGE_PAGES_SETTING, "rb") as file:
-            return b"[madvise]" in file.read()
-    except OSError:
-        return False
 
 
 def _has_replaced_c_locale() -> bool:

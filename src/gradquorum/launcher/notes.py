@@ -81,7 +81,8 @@ def say(text: str) -> None:
         return
     try:
         # Text that stayed in the buffer of a broken stream would change the exit status.
-        os.write(stream.fileno(), f"{text}\n".encode(stream.encoding, "replace"))
+        # The raw stream also converts for a console of Windows, which `os.write` would not.
+        getattr(stream.buffer, "raw", stream.buffer).write(f"{text}\n".encode(stream.encoding, "replace"))
     except (OSError, ValueError):
         return
 

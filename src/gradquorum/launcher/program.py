@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import os
 import shutil
-import signal
 import sys
+
+from gradquorum.core.system import children
+from gradquorum.core.system.support import is_windows
 
 # These are the exit statuses of Python and of the shells.
 _BAD_USAGE = 2
@@ -59,26 +61,12 @@ def find(words: list[str]) -> list[str]:
 def start(command: list[str], environment: dict[str, str]) -> int:
     """Become the program, or wait for it and return its status, which is negative if a signal has ended it."""
     try:
-        if sys.platform != "win32" and _starts_our_python(command):
+        if not is_windows() and _starts_our_python(command):
             os.execve(command[0], command, environment)
-        return _wait_for(command, environment)
+        return children.wait_for(command, environment)
     except OSError as error:
         message = f"cannot start {command[0]!r}: {error.strerror}; if it is a script, check its #! line"
         raise LaunchError(message, _CANNOT_START) from error
-
-
-def end_like(status: int) -> int:
-    """Die of the signal that has ended the program. If none has, return the status to exit with."""
-    if status >= 0 or sys.platform == "win32":
-        return status
-    import resource
-
-    number = -status
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # Our core dump would replace the program's.
-    if number != signal.SIGKILL:
-        signal.signal(number, signal.SIG_DFL)
-    signal.raise_signal(number)
-    return 128 + number  # The first process of a container survives its own signals.
 
 
 def _starts_our_python(command: list[str]) -> bool:
@@ -104,38 +92,3 @@ def _interpreter_of(path: str) -> str:
         if file.read(2) != b"#!":
             return ""
         return file.readline().decode(errors="replace").strip()
-
-
-def _wait_for(command: list[str], environment: dict[str, str]) -> int:
-    import subprocess
-
-    child: subprocess.Popen[bytes] | None = None
-    early_signals = []
-
-    def pass_on(number: int, frame: object) -> None:
-        if child is None:
-            early_signals.append(number)
-        elif not _is_from_keyboard(number):
-            child.send_signal(number)
-
-    for name in ("SIGINT", "SIGQUIT", "SIGBREAK", "SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2"):
-        # A signal that is ignored, as under nohup, must stay so for the child.
-        if hasattr(signal, name) and signal.getsignal(signal.Signals[name]) != signal.SIG_IGN:
-            signal.signal(signal.Signals[name], pass_on)
-    child = subprocess.Popen(command, env=environment, close_fds=False)
-    for number in early_signals:
-        os.kill(child.pid, number)
-    return child.wait()
-
-
-def _is_from_keyboard(number: int) -> bool:
-    """Tell whether a signal seems to come from the terminal, which has sent it to the child as well."""
-    if sys.platform == "win32":
-        return True
-    if number not in (signal.SIGINT, signal.SIGQUIT):
-        return False
-    try:
-        with open(os.ctermid(), "rb", buffering=0) as terminal:
-            return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
-    except OSError:
-        return False

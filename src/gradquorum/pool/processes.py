@@ -14,8 +14,9 @@ import weakref
 from collections import deque
 from collections.abc import Mapping, Sequence
 
-from gradquorum.core.errors import GradQuorumError
 from gradquorum.core.system.cores import BINDING_VARIABLES, unbound
+from gradquorum.core.system.forks import at_fork
+from gradquorum.core.system.support import require_processes
 from gradquorum.pool.crew import AbstractCrew, Events
 from gradquorum.pool.pickling import decode, encode_in_pieces
 from gradquorum.pool.template import LENGTH, ORDER
@@ -37,7 +38,7 @@ def _close_private_files() -> None:
         file.close()
 
 
-os.register_at_fork(after_in_child=_close_private_files)
+at_fork(after_in_child=_close_private_files)
 
 
 def _socket_pair(kind: int = socket.SOCK_STREAM) -> tuple[socket.socket, socket.socket]:
@@ -115,8 +116,7 @@ class ProcessCrew(AbstractCrew):
     """Forks its workers from a template process that has imported some modules."""
 
     def __init__(self, modules: Sequence[str] = (), environment: Mapping[str, str] | None = None) -> None:
-        if sys.platform != "linux":
-            raise GradQuorumError(f"several processes need Linux, and this is {sys.platform}")
+        require_processes("num_workers", "give 0, which computes in this process")
         self._arguments = modules, environment or {}
         self._template = _Template(*self._arguments)
         self._serials, self._connections = itertools.count(), dict[int, _Connection]()

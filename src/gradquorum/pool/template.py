@@ -7,11 +7,9 @@ imports the chief's main module. It leads a process group, all of which the kern
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import gc
 import importlib
 import os
-import resource
 import select
 import signal
 import socket
@@ -20,6 +18,9 @@ import sys
 import traceback
 from typing import NoReturn
 
+from gradquorum.core.system.forks import at_fork
+from gradquorum.core.system.limits import forbid_core_dumps
+from gradquorum.core.system.sockets import kill_group_on_event
 from gradquorum.pool.pickling import decode, encode
 from gradquorum.pool.worker import Worker
 from gradquorum.targets.process.protocol.address import Route, follow_routes
@@ -28,13 +29,12 @@ ORDER = struct.Struct("qq")
 """From the chief: a worker's serial number, and 1 to start it or 0 to stop it. Back: that number and its exit code."""
 LENGTH = struct.Struct("Q")
 """Begins each message between chief and worker."""
-_F_SETSIG = 10
 
 
 def main(control_descriptor: int, lifeline: int, modules: list[str]) -> None:
     """Import modules, then start and stop workers until the chief ends this process."""
     _die_with_chief(lifeline)
-    resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
+    forbid_core_dumps()
     _preload(modules)
     control, processes = socket.socket(fileno=control_descriptor), dict[int, int]()
     control.setblocking(True)
@@ -67,9 +67,7 @@ def _preload(modules: list[str]) -> None:
 
 def _die_with_chief(lifeline: int) -> None:
     """Have the kernel kill our group when a socket loses its peer: that needs no thread, and no GIL."""
-    fcntl.fcntl(lifeline, fcntl.F_SETOWN, -os.getpgrp())
-    fcntl.fcntl(lifeline, _F_SETSIG, signal.SIGKILL)
-    fcntl.fcntl(lifeline, fcntl.F_SETFL, os.O_ASYNC)
+    kill_group_on_event(lifeline)
     poll = select.poll()
     poll.register(lifeline, select.POLLIN)
     if poll.poll(0):  # it has lost it already
@@ -95,7 +93,7 @@ def _be_worker(connection: socket.socket) -> NoReturn:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
         connection.set_inheritable(False)
-        os.register_at_fork(after_in_child=connection.close)  # a child that outlives us must not hide our death
+        at_fork(after_in_child=connection.close)  # a child that outlives us must not hide our death
         # Else a worker that wakes would take the chief's core, before the other workers have their batches.
         with contextlib.suppress(OSError):
             if os.sched_getscheduler(0) == os.SCHED_OTHER:

@@ -8,7 +8,6 @@ has none, `_remove_unlisted` makes one of two overlapping saves fail before it r
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import functools
 import logging
 import os
@@ -22,8 +21,10 @@ from typing import Any, NamedTuple, ParamSpec, TypeVar
 
 from numpy.typing import NDArray
 
-from gradquorum.core.checkpoint.files import replacing, sync_folder
+from gradquorum.core.checkpoint.files import replacing
 from gradquorum.core.errors import CheckpointError, InvalidArgumentError
+from gradquorum.core.system.file_locks import folder_lock
+from gradquorum.core.system.files import sync_folder
 from gradquorum.tables import checkpoint
 from gradquorum.tables.checkpoint import HALF_WRITTEN, MANIFEST, PART_NAME, Manifest, has_checkpoint, read_manifest
 from gradquorum.tables.settings import Settings
@@ -87,7 +88,7 @@ def save(
     """
     os.makedirs(folder, exist_ok=True)
     sync_folder(os.path.dirname(folder))
-    with _locked(folder, fcntl.LOCK_EX):
+    with _locked(folder, shared=False):
         if is_automatic:
             _own_manifest(folder, history)
         is_first = not has_checkpoint(folder)
@@ -111,7 +112,7 @@ def save(
 def check_can_save(folder: str, settings: Settings, history: History, write: Callable[[], object]) -> None:
     """Raise now what would make an automatic save fail later; `write` has `checkpoint.try_writing` called."""
     os.makedirs(folder, exist_ok=True)
-    with _locked(folder, fcntl.LOCK_EX):
+    with _locked(folder, shared=False):
         _own_manifest(folder, history)
         write()
     needed = sum(TableLayout(spec, settings.optimizers[name]).num_bytes for name, spec in settings.tables.items())
@@ -207,7 +208,7 @@ def opened(folder: str, settings: Settings | None) -> Iterator[Manifest]:
         InvalidArgumentError: it is damaged, foreign, or of other tables.
         OSError: it could not be read.
     """
-    with _locked(folder, fcntl.LOCK_SH):
+    with _locked(folder, shared=True):
         if not has_checkpoint(folder):
             raise InvalidArgumentError(
                 f"{folder}: expected a folder that Parameters.save has written, got one without {MANIFEST}"
@@ -226,21 +227,12 @@ class _Busy(Exception):
 
 
 @contextlib.contextmanager
-def _locked(folder: str, how: int) -> Iterator[None]:
+def _locked(folder: str, shared: bool) -> Iterator[None]:
     """Keep a save apart from other saves and loads, where the file system can lock a folder. It never waits."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        try:
-            fcntl.flock(descriptor, how | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise _Busy(folder, how) from None
-        except OSError:
-            pass
+    with folder_lock(folder, shared=shared) as is_free:
+        if not is_free:
+            raise _Busy(folder, shared)
         yield
-    finally:
-        with contextlib.suppress(OSError):
-            fcntl.flock(descriptor, fcntl.LOCK_UN)  # a child forked meanwhile has it, too
-        os.close(descriptor)
 
 
 def waiting_for_lock(function: Callable[P, R]) -> Callable[P, R]:
@@ -258,10 +250,10 @@ def waiting_for_lock(function: Callable[P, R]) -> Callable[P, R]:
     return call
 
 
-def _wait_for_lock(folder: str, how: int) -> None:
+def _wait_for_lock(folder: str, shared: bool) -> None:
     waited = 0.0
     while True:
-        with contextlib.suppress(_Busy), _locked(folder, how):
+        with contextlib.suppress(_Busy), _locked(folder, shared):
             return
         if waited <= _QUIET_SECONDS < waited + _POLL_SECONDS:
             _logger.warning("waiting for the lock on %s: another program or thread saves there, or loads", folder)

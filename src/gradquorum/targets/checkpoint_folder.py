@@ -1,18 +1,17 @@
-"""Names, locks and removal of the files in a checkpoint folder, for both remote targets.
+"""Names and removal of the files in a checkpoint folder, for both remote targets.
 
 The file names are part of the stored format: changing them would hide existing checkpoints.
 """
 
 from __future__ import annotations
 
-import fcntl
 import os
 import re
 import stat
 from urllib.parse import quote, unquote
 
 from gradquorum.core.checkpoint.container import MAX_HEADER_BYTES
-from gradquorum.core.checkpoint.files import sync_folder
+from gradquorum.core.system.files import sync_folder
 
 _SUFFIX = ".safetensors"
 _OF_PARAMETERS = re.compile(r"(manifest|rows-[0-9a-f]{16}-[0-9]+)\.safetensors")
@@ -55,19 +54,6 @@ def shared_name_of(folder: str, name: str) -> str | None:
     except UnicodeDecodeError:
         return None
     return shared_name if name == checkpoint_name(folder, shared_name) else None
-
-
-def try_lock(descriptor: int) -> bool:
-    """Lock an open file exclusively, without waiting; return False if another owner holds the lock.
-
-    Raises:
-        OSError: the file system has no locks.
-    """
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
 
 
 def is_same_file(descriptor: int, path: str) -> bool:

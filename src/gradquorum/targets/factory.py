@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import os
-import sys
 from typing import Any
 
-from gradquorum.core.errors import GradQuorumError, InvalidArgumentError
+from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.specs import RoundSpec
+from gradquorum.core.system.support import require_processes
 from gradquorum.targets.interface import PRIVATE, AbstractServer, AbstractTarget
 from gradquorum.targets.local import attach_local, open_local
 
@@ -74,9 +74,8 @@ def open_shared(target: object, shared_name: str | None, spec: RoundSpec | None,
         return open_on_ray(target, shared_name, spec, create)
     if isinstance(target, os.PathLike):
         target = os.fspath(target)
-    if isinstance(target, str) and os.sep in target:
-        if sys.platform != "linux":
-            raise GradQuorumError(f"target={target!r}: several processes need Linux, and this is {sys.platform}")
+    if isinstance(target, str) and os.path.dirname(target):
+        require_processes(f"target={target!r}", "use threads and the local target")
         from gradquorum.targets.process.client.target import open_remote
 
         return open_remote(target, shared_name, spec, create)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import concurrent.futures
 import functools
-import os
 import weakref
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
@@ -21,6 +20,7 @@ from gradquorum.core.rounds.round import Round
 from gradquorum.core.rounds.waiters import Handle, Ticket
 from gradquorum.core.system.background import background
 from gradquorum.core.system.clock import Deadline
+from gradquorum.core.system.forks import at_fork
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.background_take import BackgroundTake, Withdrawn
@@ -41,7 +41,7 @@ def _after_fork() -> None:
     _num_forks += 1
 
 
-os.register_at_fork(after_in_child=_after_fork)
+at_fork(after_in_child=_after_fork)
 
 
 def open_local(spec: RoundSpec, shared_name: str | None) -> LocalTarget:

@@ -8,7 +8,6 @@ can *mark* the token to record that the run got that far.
 from __future__ import annotations
 
 import logging
-import os
 import weakref
 from collections.abc import Callable
 from queue import SimpleQueue
@@ -18,6 +17,7 @@ import numpy as np
 import tensorflow as tf
 from numpy.typing import NDArray
 
+from gradquorum.core.system.forks import at_fork
 from gradquorum.core.system.locks import new_lock
 from gradquorum.core.system.threads import Daemon
 
@@ -85,7 +85,7 @@ class _FinalizerThread:
 
 
 _finalizer_thread = _FinalizerThread()
-os.register_at_fork(after_in_child=_finalizer_thread.reset)  # the parent's thread is not here, nor are its runs
+at_fork(after_in_child=_finalizer_thread.reset)  # the parent's thread is not here, nor are its runs
 
 
 def run_token(callback: Callable[[bool], object]) -> RunToken:

@@ -8,6 +8,7 @@ import os
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 
+from gradquorum.core.system.forks import at_fork
 from gradquorum.core.values.text import printable
 
 _MOST_LINES = 10
@@ -153,8 +154,7 @@ class Ledger:
 
 
 ledger = Ledger()
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=ledger.clear)
+at_fork(after_in_child=ledger.clear)
 
 
 def explain(*, clear: bool = False) -> Explanation:

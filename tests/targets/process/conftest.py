@@ -1,9 +1,6 @@
 import multiprocessing
-import sys
 
 import pytest
-
-collect_ignore_glob = [] if sys.platform == "linux" else ["*"]  # several processes need Linux
 
 # Its children begin where this one is: with the library loaded and nothing used.
 multiprocessing.set_forkserver_preload(

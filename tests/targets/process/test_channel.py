@@ -1,25 +1,22 @@
 """The wire: whole messages with caps and deadlines, keys that must match, addresses that have one server."""
 
 import os
+import resource
 import select
 import socket
 import stat
 import struct
 import subprocess
-import sys
 import threading
 
 import pytest
 
 import gradquorum as gq
+from gradquorum.targets.process.protocol.address import _MARK, Address, dial, find_key
+from gradquorum.targets.process.protocol.channel import BrokenChannel, Channel
 from tests.support import STRICT_PYTHON, TIMEOUT
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="several processes need Linux")
-if sys.platform == "linux":
-    import resource
-
-    from gradquorum.targets.process.protocol.address import _MARK, Address, dial, find_key
-    from gradquorum.targets.process.protocol.channel import BrokenChannel, Channel
+pytestmark = pytest.mark.linux
 
 
 @pytest.fixture

@@ -1,17 +1,15 @@
 """What a round of a server does in another way than one of this process."""
 
 import os
-import sys
 
 import pytest
 
 import gradquorum as gq
 from gradquorum.core.engine.reference import ReferenceEngine
 from gradquorum.core.inputs.specs import Options, RoundSpec
+from gradquorum.targets.process.server.registry import HostedRound
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="several processes need Linux")
-if sys.platform == "linux":
-    from gradquorum.targets.process.server.registry import HostedRound
+pytestmark = pytest.mark.linux
 
 
 @pytest.mark.parametrize(("asked", "cores", "expected"), [(None, 8, 4), (None, 3, 1), (None, 1, 1), (6, 8, 6)])

@@ -1,9 +1,10 @@
 """Shared memory: sealed, counted, and gone with its last user; blocks that are never written to while they are read."""
 
+import fcntl
 import gc
 import mmap
 import os
-import sys
+import resource
 
 import ml_dtypes
 import numpy as np
@@ -11,16 +12,12 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.core.system.memfd import map_private, map_shared
+from gradquorum.targets.process.protocol.layout import LEND_FROM_BYTES, num_bytes_of, write, write_file
+from gradquorum.targets.process.protocol.memory import SharedMemory, as_bytes, make_memory
+from gradquorum.targets.process.server.buffers import BufferPool
 from tests.targets.process.leftovers import descriptors
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="several processes need Linux")
-if sys.platform == "linux":
-    import fcntl
-    import resource
-
-    from gradquorum.targets.process.protocol.layout import LEND_FROM_BYTES, num_bytes_of, write, write_file
-    from gradquorum.targets.process.protocol.memory import SharedMemory, as_bytes, make_memory
-    from gradquorum.targets.process.server.buffers import BufferPool
+pytestmark = pytest.mark.linux
 
 
 @pytest.fixture(params=["as it is", "as conda's"])

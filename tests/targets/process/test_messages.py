@@ -1,7 +1,6 @@
 """What travels between client and server: everything arrives as it was, and nothing else is let in."""
 
 import os
-import sys
 
 import msgspec
 import numpy as np
@@ -9,23 +8,22 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.core.inputs.specs import Options, RoundSpec
+from gradquorum.core.inputs.validation import check_dense, check_sparse
+from gradquorum.targets.codec import from_worker, to_worker
+from gradquorum.targets.process.protocol import messages as m
+from gradquorum.targets.process.protocol.codec import (
+    FROM_CLIENT,
+    FROM_SERVER,
+    encode,
+    from_spec,
+    to_error,
+    to_failure,
+    to_spec,
+)
+from gradquorum.targets.process.protocol.layout import arrays_of, gradient_parts, write
+from gradquorum.targets.process.protocol.state import pack, unpack
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="several processes need Linux")
-if sys.platform == "linux":
-    from gradquorum.core.inputs.validation import check_dense, check_sparse
-    from gradquorum.targets.codec import from_worker, to_worker
-    from gradquorum.targets.process.protocol import messages as m
-    from gradquorum.targets.process.protocol.codec import (
-        FROM_CLIENT,
-        FROM_SERVER,
-        encode,
-        from_spec,
-        to_error,
-        to_failure,
-        to_spec,
-    )
-    from gradquorum.targets.process.protocol.layout import arrays_of, gradient_parts, write
-    from gradquorum.targets.process.protocol.state import pack, unpack
+pytestmark = pytest.mark.linux
 
 
 def travelled(message, decoder):

@@ -29,7 +29,7 @@ from tests.torch.pool.plain_loop import PlainLoop  # noqa: E402
 pytestmark = [
     pytest.mark.frameworks,
     pytest.mark.usefixtures("by_value"),
-    pytest.mark.skipif(sys.platform != "linux", reason="worker processes need Linux"),
+    pytest.mark.linux,
     pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),
 ]
 BATCHES = list(torch.randint(30, (14, 6), generator=torch.Generator().manual_seed(0)))

@@ -21,7 +21,7 @@ files = test_program.files
 pytestmark = [
     pytest.mark.frameworks,
     pytest.mark.usefixtures("by_value"),
-    pytest.mark.skipif(sys.platform != "linux", reason="worker processes need Linux"),
+    pytest.mark.linux,
 ]
 
 

@@ -1,7 +1,6 @@
 """Unmodified models of pykeen and PyTorch Geometric learn with a pool what they learn in one process."""
 
 import contextlib
-import sys
 import types
 import warnings
 
@@ -14,7 +13,7 @@ torch = pytest.importorskip("torch")
 from tests.torch.pool.plain_loop import PlainLoop  # noqa: E402
 
 pytestmark = [
-    pytest.mark.skipif(sys.platform != "linux", reason="worker processes need Linux"),
+    pytest.mark.linux,
     pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),
 ]
 NUM_NODES, NUM_RELATIONS, BATCHES_PER_STEP, RATE = 20, 4, 3, 0.05

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from gradquorum.cli.demo.model import Floats
+from gradquorum.core.system.files import replace, sync_file
 
 _COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".xz": "lzma"}  # gensim goes by the suffix
 
@@ -52,9 +53,8 @@ def write_vectors(path: Path, words: Sequence[str], vectors: Floats) -> None:
                 for word, row in zip(words, vectors, strict=True):
                     numbers = " ".join(f"{number:.9g}" for number in row.tolist())  # nine digits keep every float32
                     out.write(f"{word} {numbers}\n".encode())
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(target)
+            sync_file(file)
+        replace(temporary, target)
     finally:
         temporary.unlink(missing_ok=True)
 

@@ -6,7 +6,6 @@ They are safetensors files (see `container.py`), which hold nothing but arrays a
 from __future__ import annotations
 
 import contextlib
-import errno
 import logging
 import os
 import re
@@ -28,12 +27,11 @@ from gradquorum.core.checkpoint.container import (
 from gradquorum.core.checkpoint.header import version_of
 from gradquorum.core.checkpoint.journal import Link, State, journal_path, read_records, replay
 from gradquorum.core.errors import InvalidArgumentError, ResourceExhaustedError
+from gradquorum.core.system.files import open_to_read, replace, sync_file, sync_folder
 
 HALF_WRITTEN = re.compile(r"\.[0-9a-f]{16}\.gradquorum\.tmp")
 """The name of a file that is being written, however long that of the file it will be."""
 _FORMAT = "gradquorum.round"
-_CANNOT_SYNC = {errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.EBADF, errno.EACCES, errno.EPERM}
-"""From file systems that sync no folders, and for folders that may be written to but not read."""
 
 _logger = logging.getLogger("gradquorum")
 
@@ -77,9 +75,8 @@ def replacing(target: str, *, mode: int = 0o666, suffix: str) -> Iterator[IO[byt
     try:
         with open(beside, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
             yield file
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(beside, target)
+            sync_file(file)
+        replace(beside, target)
     except BaseException:
         with contextlib.suppress(OSError):
             os.unlink(beside)
@@ -167,8 +164,7 @@ def _is_format_1(content: Content) -> bool:
 def _reading(path: str | os.PathLike[str]) -> Iterator[tuple[IO[bytes], int]]:
     """Open a regular file and yield it with its size. Turn a `DamageError` into an error that names the file."""
     where = as_file_path(path)
-    # Without O_NONBLOCK, opening a pipe would wait for a writer.
-    with open(where, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)) as file:
+    with open_to_read(where) as file:
         status = os.fstat(file.fileno())
         if not stat.S_ISREG(status.st_mode):
             raise InvalidArgumentError(f"{where}: expected a regular file, got {stat.filemode(status.st_mode)}")
@@ -180,23 +176,6 @@ def _reading(path: str | os.PathLike[str]) -> Iterator[tuple[IO[bytes], int]]:
             ) from error
         except MemoryError as error:
             raise ResourceExhaustedError(f"no memory to read the {status.st_size:,} bytes of {where}") from error
-
-
-def sync_folder(folder: str | os.PathLike[str]) -> None:
-    """Make the creation, renaming and removal of files in a folder survive a power cut, where the system can.
-
-    Raises:
-        OSError: the folder is missing, or the disk has failed.
-    """
-    try:
-        opened = os.open(folder, os.O_RDONLY)
-        try:
-            os.fsync(opened)
-        finally:
-            os.close(opened)
-    except OSError as error:
-        if error.errno not in _CANNOT_SYNC:
-            raise
 
 
 def as_file_path(path: Any) -> str:

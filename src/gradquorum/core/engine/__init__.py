@@ -7,6 +7,7 @@ import warnings
 
 from gradquorum.core.engine.interface import AbstractEngine
 from gradquorum.core.errors import InvalidArgumentError, level_of_caller
+from gradquorum.core.system.support import how_to_compile
 
 # A broken native module must not pass for a missing one, so it is looked for, not tried.
 _NAMES = ("reference",) if importlib.util.find_spec("gradquorum._native") is None else ("native", "reference")
@@ -77,9 +78,9 @@ def _warn_if_slow() -> None:
         return
     _warned = True
     warnings.warn(
-        "gradquorum was installed without its native engine, because there was no C++ compiler: it uses the reference "
-        "engine, which gives the same results far more slowly. Install it again with a compiler (pip install "
-        "--force-reinstall --no-cache-dir), or ask for engine='reference' to silence this.",
+        "gradquorum was installed without its native engine, because there was no C++ compiler that can build it. It "
+        "uses the reference engine, which gives the same results far more slowly; engine='reference' silences this. "
+        f"For the native one, {how_to_compile()}",
         RuntimeWarning,
         stacklevel=level_of_caller(),
     )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import os
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 
@@ -49,30 +48,17 @@ from gradquorum.core.engine.interface import (
 from gradquorum.core.engine.partition import PackedRows
 from gradquorum.core.engine.records import DenseParts, IdGroups, ReducerSpec, SparseParts, as_plain
 from gradquorum.core.engine.row_updates import RowUpdate
+from gradquorum.core.system.cores import num_cores
+from gradquorum.core.system.forks import at_fork, may_be_forked_child
 
 atexit.register(end_calls)
 
 _INT64 = np.dtype(np.int64)
-_PF_FORKNOEXEC = 0x40
 
 
 def _num_threads(asked: int | None) -> int:
     """Return how many threads a merge may use: those asked for, or one for each core of this process."""
-    if asked is not None:
-        return asked
-    if hasattr(os, "sched_getaffinity"):
-        return len(os.sched_getaffinity(0))
-    return os.cpu_count() or 1
-
-
-def _may_be_forked_child() -> bool:
-    """Tell whether this process was forked without starting a new program. OpenMP may hang in such a one."""
-    try:
-        with open("/proc/self/stat", "rb") as file:
-            flags = int(file.read().rpartition(b")")[2].split()[6])
-    except OSError:
-        return True
-    return bool(flags & _PF_FORKNOEXEC)
+    return num_cores() if asked is None else asked
 
 
 class _NativeReducer:
@@ -307,8 +293,8 @@ class NativeEngine(AbstractEngine):
         fence()
 
     def share_openmp_threads(self) -> None:
-        if not _may_be_forked_child() and adopt_openmp():
-            os.register_at_fork(before=end_openmp_team)
+        if not may_be_forked_child() and adopt_openmp():
+            at_fork(before=end_openmp_team)
 
     def trim_memory(self, from_bytes: int = 0) -> int:
         return trim_memory(from_bytes)

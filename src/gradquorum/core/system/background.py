@@ -9,13 +9,13 @@ import contextlib
 import heapq
 import itertools
 import logging
-import os
 import threading
 from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Any
 
 from gradquorum.core.system.clock import monotonic
+from gradquorum.core.system.forks import at_fork
 from gradquorum.core.system.locks import Condition
 from gradquorum.core.system.threads import Daemon
 
@@ -139,4 +139,4 @@ def _run(call: Callable[[], Any] | None) -> None:
 
 background = Background()
 
-os.register_at_fork(after_in_child=background.reset)  # the parent's threads are not here
+at_fork(after_in_child=background.reset)  # the parent's threads are not here

@@ -6,17 +6,25 @@ import contextlib
 import ctypes
 import os
 import re
-import sys
 from collections.abc import Iterator
 
+from gradquorum.core.system.support import is_linux
+
 BINDING_VARIABLES = "OMP_PROC_BIND", "OMP_PLACES", "GOMP_CPU_AFFINITY", "KMP_AFFINITY"
+
+
+def num_cores() -> int:
+    """Return how many cores this thread may use."""
+    if hasattr(os, "sched_getaffinity"):
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
 
 
 @contextlib.contextmanager
 def unbound() -> Iterator[None]:
     """Give this thread the cores of all OpenMP's places for a block. Threads and processes started in it keep them."""
     with contextlib.ExitStack() as stack:
-        if sys.platform == "linux" and any(name in os.environ for name in BINDING_VARIABLES):
+        if is_linux() and any(name in os.environ for name in BINDING_VARIABLES):
             bound = os.sched_getaffinity(0)
             stack.callback(os.sched_setaffinity, 0, bound)
             os.sched_setaffinity(0, bound.union(_cores_of_places()))

@@ -1,19 +1,35 @@
-"""Which forked children are a data loader's workers. Those get no copy of large shared memory, and read it live."""
+"""Hooks around a fork, and what a process can tell of the fork that made it.
+
+A data loader's workers get no copy of large shared memory, and read it live.
+"""
 
 from __future__ import annotations
 
-import inspect
 import os
-import traceback
+import sys
+from collections.abc import Callable
+from types import FrameType
 
 _LOADERS = "torch.utils.data.", "torchdata."
+_PF_FORKNOEXEC = 0x40
 
 _is_loaders_worker = False
 
 
-def _is_called_by(*packages: str) -> bool:
-    frames = traceback.walk_stack(inspect.currentframe())
-    return any(f"{frame.f_globals.get('__name__')}.".startswith(packages) for frame, _ in frames)
+def at_fork(**hooks: Callable[[], object]) -> None:
+    """Do what `os.register_at_fork` does. A system without forks needs no hooks."""
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(**hooks)
+
+
+def may_be_forked_child() -> bool:
+    """Tell whether this process was forked without starting a new program. Only Linux can say that it was not."""
+    try:
+        with open("/proc/self/stat", "rb") as file:
+            flags = int(file.read().rpartition(b")")[2].split()[6])
+    except OSError:
+        return True
+    return bool(flags & _PF_FORKNOEXEC)
 
 
 def must_be_cheap() -> bool:
@@ -26,9 +42,18 @@ def is_loaders_worker() -> bool:
     return _is_loaders_worker
 
 
+def _is_called_by(*packages: str) -> bool:
+    frame: FrameType | None = sys._getframe()  # Importing `inspect` would delay `gradquorum run`.
+    while frame is not None:
+        if f"{frame.f_globals.get('__name__')}.".startswith(packages):
+            return True
+        frame = frame.f_back
+    return False
+
+
 def _after_fork_in_child() -> None:
     global _is_loaders_worker
     _is_loaders_worker = _is_loaders_worker or _is_called_by(*_LOADERS)
 
 
-os.register_at_fork(after_in_child=_after_fork_in_child)
+at_fork(after_in_child=_after_fork_in_child)

@@ -8,17 +8,17 @@ from __future__ import annotations
 import math
 import mmap
 import os
-import resource
-import sys
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from gradquorum.core.errors import GradQuorumError, ResourceExhaustedError
+from gradquorum.core.errors import ResourceExhaustedError
 from gradquorum.core.system import pages
+from gradquorum.core.system.limits import is_address_space_limited
 from gradquorum.core.system.memfd import MemoryFile, MemoryHandle, make_sealed
 from gradquorum.core.system.memory import LARGE_BYTES, available_bytes
+from gradquorum.core.system.support import require_keyed_tables
 
 _REGION_BYTES = 1 << 44
 _NUM_REGIONS = 16
@@ -42,8 +42,7 @@ class GrowingFile:
             ResourceExhaustedError: there is no descriptor or address space.
             UnavailableError: that process does not have it any more.
         """
-        if sys.platform != "linux":
-            raise GradQuorumError(f"keyed tables need Linux, and this is {sys.platform}")
+        require_keyed_tables()
         if handle is None:
             name = f"gradquorum-{os.urandom(16).hex()}"
             self._file = MemoryFile(make_sealed(name, _NUM_REGIONS * _REGION_BYTES, reserve=False), name, mmap.PAGESIZE)
@@ -69,7 +68,7 @@ class GrowingFile:
         if array is None or len(array) < length or array.shape[1:] != row:
             # A new mapping must fault all its pages in again, so take much address space unless that is limited.
             # The old one stays until then: if this fails, the table can still be read and saved.
-            shape = math.ceil(max(length, 1) * (1.125 if _is_address_space_limited() else 16)), *row
+            shape = math.ceil(max(length, 1) * (1.125 if is_address_space_limited() else 16)), *row
             array = np.ndarray(shape, dtype, self._map(region, max(math.prod(shape) * np.dtype(dtype).itemsize, 1)))
             self._arrays[region] = array
         return array[:length]
@@ -91,7 +90,7 @@ class GrowingFile:
         had, needed = self._reserved.get(region, 0), length * math.prod(row) * np.dtype(dtype).itemsize
         mapped = self._arrays.get(region)
         array = self.array(region, dtype, row, length)
-        if mapped is not None and mapped is not self._arrays[region] and not _is_address_space_limited():
+        if mapped is not None and mapped is not self._arrays[region] and not is_address_space_limited():
             self._outgrown[region] = _bytes_of(mapped)[:had]
         if needed > had:
             if needed > _HUGE_FROM_BYTES:
@@ -155,10 +154,6 @@ class GrowingFile:
         self._outgrown.pop(region, None)
         if self._reserved.pop(region, 0):
             pages.punch_hole(self._descriptor, (region + 1) * _REGION_BYTES, _REGION_BYTES)
-
-
-def _is_address_space_limited() -> bool:
-    return resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY
 
 
 def _bytes_of(array: NDArray[Any]) -> pages.Bytes:

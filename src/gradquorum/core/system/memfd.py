@@ -23,7 +23,12 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar
 
 from gradquorum.core.errors import GradQuorumError, ResourceExhaustedError, UnavailableError, no_descriptor
+from gradquorum.core.system.forks import at_fork
 from gradquorum.core.system.memory import LARGE_BYTES, limit_bytes
+from gradquorum.core.system.support import require_processes
+
+if sys.platform != "win32":
+    import fcntl
 
 T = TypeVar("T")
 
@@ -42,7 +47,7 @@ def _after_fork() -> None:
     _entered.clear()  # new threads here get the numbers of those that are not here
 
 
-os.register_at_fork(after_in_child=_after_fork)
+at_fork(after_in_child=_after_fork)
 
 
 def make_sealed(name: str, num_bytes: int, *, reserve: bool) -> int:
@@ -57,8 +62,6 @@ def make_sealed(name: str, num_bytes: int, *, reserve: bool) -> int:
     Raises:
         ResourceExhaustedError: there is no memory, or no descriptor.
     """
-    import fcntl
-
     try:
         descriptor = _create_memfd(name)
         try:
@@ -136,8 +139,7 @@ class MemoryFile:
             ResourceExhaustedError: there is none of that size.
             GradQuorumError: this is not Linux.
         """
-        if sys.platform != "linux":
-            raise GradQuorumError(f"shared_table: several processes need Linux, and this is {sys.platform}")
+        require_processes("shared_table", "let threads share a NumPy array")
         # Not the memory that is left: pages that nobody writes to cost nothing.
         if num_bytes >= LARGE_BYTES and num_bytes > (limit := limit_bytes()):
             raise ResourceExhaustedError(
@@ -157,6 +159,7 @@ class MemoryFile:
             UnavailableError: it is not there any more.
             ResourceExhaustedError: there is no address space, or this process can open no more files.
         """
+        require_processes("shared_table", "let threads share a NumPy array")
         path = f"/proc/{int(handle.process)}/fd/{int(handle.descriptor)}"
         try:
             found = _name_of(path)  # before it is opened: the number may be another file's by now
@@ -180,8 +183,6 @@ class MemoryFile:
             GradQuorumError: this thread is in here already.
             ResourceExhaustedError: this process can open no more files.
         """
-        import fcntl
-
         entry = self._name, threading.get_ident()
         if entry in _entered:
             raise GradQuorumError(

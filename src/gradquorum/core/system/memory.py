@@ -1,7 +1,7 @@
 """The memory that this process may still use.
 
 Linux refuses no allocation for lack of memory: it hands out page after page and then kills a process. So large
-allocations ask here first.
+allocations ask here first. Windows refuses what it cannot provide, so there we set no limit.
 """
 
 from __future__ import annotations
@@ -9,8 +9,11 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import sys
 from collections.abc import Iterator
 from pathlib import PurePosixPath
+
+from gradquorum.core.system.support import is_windows
 
 LARGE_BYTES = 1 << 24
 """The size from which an allocation is worth the few file reads of `available_bytes`."""
@@ -39,6 +42,8 @@ def limit_bytes() -> int:
 
 
 def _physical_bytes() -> int:
+    if is_windows():
+        return sys.maxsize
     return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 
 

@@ -7,12 +7,12 @@ import functools
 import mmap
 import os
 import weakref
-from pathlib import Path
 
 import numpy as np
 from numpy.typing import NDArray
 
 from gradquorum.core.errors import ResourceExhaustedError
+from gradquorum.core.system import huge_pages
 
 Bytes = NDArray[np.uint8]
 
@@ -39,6 +39,7 @@ def _libc() -> ctypes.CDLL:
     libc.mmap.restype = libc.mremap.restype = ctypes.c_ssize_t
     libc.munmap.argtypes = span
     libc.madvise.argtypes = [*span, ctypes.c_int]
+    libc.mprotect.argtypes = [*span, ctypes.c_int]
     libc.fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64]
     return libc
 
@@ -98,10 +99,7 @@ def unpopulate(memory: Bytes) -> None:
 @functools.cache
 def are_huge_pages_allowed() -> bool:
     """Tell whether this system has huge pages, and its administrator has not turned them off."""
-    try:
-        return "[never]" not in Path("/sys/kernel/mm/transparent_hugepage/enabled").read_text()
-    except OSError:
-        return False
+    return huge_pages.mode() != "never"
 
 
 def make_huge(memory: Bytes) -> None:
@@ -126,6 +124,13 @@ def prefer_huge(start: int, num_bytes: int) -> None:
     """Ask for huge pages for memory that is not yet written. They make reads all over it quicker."""
     if num_bytes >= PIECE_BYTES and hasattr(mmap, "MADV_HUGEPAGE"):
         _libc().madvise(whole_pages(start), num_bytes - 2 * mmap.PAGESIZE, mmap.MADV_HUGEPAGE)
+
+
+def protect(memory: Bytes, *, is_writable: bool) -> None:
+    """Allow or forbid writes to a whole mapping. A forbidden write kills the process."""
+    rights = mmap.PROT_READ | mmap.PROT_WRITE if is_writable else mmap.PROT_READ
+    if _libc().mprotect(memory.ctypes.data, len(memory), rights):
+        raise OSError(ctypes.get_errno(), "mprotect has failed")
 
 
 def copy_on_write(memory: Bytes, descriptor: int) -> None:

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 
 from gradquorum.core.errors import ResourceExhaustedError
 from gradquorum.core.system import forks, pages
+from gradquorum.core.system.file_locks import try_lock, unlock
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.system.memfd import MemoryFile
 from gradquorum.core.system.memory import LARGE_BYTES, available_bytes
@@ -74,19 +75,14 @@ class Segment:
         return self._is_followed(0)
 
     def _is_followed(self, offset: int) -> bool:
-        import fcntl
-
         if offset >= self._followed_end:
             return False
         if self._may_miss_followers:
             return True
         try:
-            fcntl.flock(self.handle.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return True
+            return not try_lock(self.handle.descriptor)
         finally:
-            fcntl.flock(self.handle.descriptor, fcntl.LOCK_UN)
-        return False
+            unlock(self.handle.descriptor)
 
     def close_file(self) -> None:
         """Give the descriptors back. The memory stays, but no further process can find it."""
@@ -129,13 +125,13 @@ class Segment:
 
     def _admit_follower(self) -> None:
         """Open and lock the file for a child. The lock lasts as long as the child's mapping, however that ends."""
-        import fcntl
-
         self._followed_end = self._end
         try:
             _locked[self] = os.open(f"/proc/self/fd/{self.handle.descriptor}", os.O_RDONLY)
-            fcntl.flock(_locked[self], fcntl.LOCK_SH | fcntl.LOCK_NB)
+            is_locked = try_lock(_locked[self], shared=True)
         except OSError:
+            is_locked = False
+        if not is_locked:
             self._may_miss_followers = True
 
     def _leave_parent(self) -> None:
@@ -200,4 +196,4 @@ def _after_fork_in_child() -> None:
     _end_fork()
 
 
-os.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child)
+forks.at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child)

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from gradquorum.core.errors import GradQuorumError, UnavailableError
+from gradquorum.core.system.support import require_ray
 from gradquorum.targets.ray._compat import implicit_resources, without_init
 from gradquorum.targets.ray.shutdown import guard_shutdown, while_connected
 
@@ -43,6 +44,7 @@ def connected_ray() -> Any:
         GradQuorumError: it is not installed.
         UnavailableError: there is no such cluster.
     """
+    require_ray()
     try:
         import ray
     except ImportError as error:

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from gradquorum.core.system.cores import unbound
+from gradquorum.core.system.support import require_ray
 from gradquorum.targets.ray._compat import loopback_only
 
 
@@ -31,6 +32,7 @@ def local_cluster(**options: Any) -> Iterator[Any]:
     Args:
         **options: those of `ray.init`, such as `num_cpus`.
     """
+    require_ray()
     import ray
 
     try:

@@ -10,6 +10,7 @@ import torch
 
 from gradquorum.api.parameters import Parameters
 from gradquorum.core.errors import InvalidArgumentError
+from gradquorum.core.system.support import require_processes
 from gradquorum.pool.loop import AbstractPool, Chief, Steps
 from gradquorum.torch.modules import check_model
 from gradquorum.torch.pool.advice import Advisor
@@ -68,6 +69,8 @@ class WorkerPool(AbstractPool):
         worker_options: Mapping[str, Any] | None = None,
     ) -> None:
         check_model(model)
+        if target is None:
+            require_processes("WorkerPool", "train in one process")
         self._chief = Chief(num_workers, batches_per_step, seed, threads_per_worker)
         self._model, self._advisor = model, Advisor(model, seed)
         self._is_closed = False

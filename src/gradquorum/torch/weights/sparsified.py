@@ -17,13 +17,13 @@ from torch.optim.adamw import AdamW
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from gradquorum.core.engine.dense_adam import AdamStep, AdamTable, Backlog, Floats
+from gradquorum.core.system.mappings import is_loaded_checkpoint
 from gradquorum.torch import _compat
 from gradquorum.torch.report import FIRST_STEP, ledger
 from gradquorum.torch.tensors import as_array
 from gradquorum.torch.weights.base import MemberWeight
 from gradquorum.torch.weights.bypasses import close_bypasses, reopen_bypasses
 from gradquorum.torch.weights.gradients import TableGradient, has_rows
-from gradquorum.torch.weights.mappings import is_loaded_checkpoint
 from gradquorum.torch.weights.swapping import become, is_held_by_pytorch
 from gradquorum.torch.weights.waiting import Alias, WaitingRows, Watched
 

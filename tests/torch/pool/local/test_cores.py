@@ -22,7 +22,7 @@ print(step.outputs[0], os.sched_getaffinity(0) == bound)
 
 @pytest.mark.frameworks
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="worker processes need Linux")
+@pytest.mark.linux
 def test_l8_workers_have_all_cores_although_openmp_binds_threads():
     environment = {**os.environ, "OMP_PROC_BIND": "close"}
     done = subprocess.run(

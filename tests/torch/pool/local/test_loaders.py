@@ -3,7 +3,6 @@
 import contextlib
 import copy
 import os
-import sys
 
 import pytest
 
@@ -19,7 +18,7 @@ nn, data, gqt = torch.nn, torch.utils.data, gq.torch
 
 pytestmark = [
     pytest.mark.frameworks,
-    pytest.mark.skipif(sys.platform != "linux", reason="shared memory needs Linux"),
+    pytest.mark.linux,
     pytest.mark.filterwarnings("ignore:.*fork", "ignore:Sparse invariant checks are implicitly disabled"),
 ]
 

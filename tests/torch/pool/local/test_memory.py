@@ -4,7 +4,6 @@ import os
 import platform
 import re
 import resource
-import sys
 from pathlib import Path
 
 import pytest
@@ -16,7 +15,7 @@ torch = pytest.importorskip("torch")
 
 pytestmark = [
     pytest.mark.frameworks,
-    pytest.mark.skipif(sys.platform != "linux", reason="worker processes need Linux"),
+    pytest.mark.linux,
     pytest.mark.skipif("asan" in os.environ.get("LD_PRELOAD", ""), reason="the sanitizer holds freed memory back"),
     pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),
 ]

@@ -17,7 +17,7 @@ torch = pytest.importorskip("torch")
 
 pytestmark = [
     pytest.mark.frameworks,
-    pytest.mark.skipif(sys.platform != "linux", reason="shared memory needs Linux"),
+    pytest.mark.linux,
     pytest.mark.filterwarnings("ignore:.*fork", "ignore:Sparse invariant checks are implicitly disabled"),
 ]
 

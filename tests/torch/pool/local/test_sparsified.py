@@ -3,7 +3,6 @@
 import copy
 import os
 import signal
-import sys
 
 import pytest
 
@@ -15,7 +14,7 @@ PlainLoop = pytest.importorskip("tests.torch.pool.plain_loop").PlainLoop
 nn, gqt = torch.nn, gq.torch
 
 pytestmark = [
-    pytest.mark.skipif(sys.platform != "linux", reason="worker processes need Linux"),
+    pytest.mark.linux,
     pytest.mark.usefixtures("by_value"),
 ]
 

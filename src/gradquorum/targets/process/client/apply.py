@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import os
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -17,6 +16,7 @@ from gradquorum.core.inputs.arrays import MAX_INT64
 from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.inputs.validation import CheckedDense, CheckedGradient, CheckedSparse, plain_sparse
 from gradquorum.core.rounds.records import ApplyOptions
+from gradquorum.core.system.cores import num_cores
 from gradquorum.core.values.receipts import ApplyReceipt
 from gradquorum.targets.coalescing import coalesce, is_coalesced
 from gradquorum.targets.codec import to_worker, unpack_receipt
@@ -36,7 +36,7 @@ class Sender:
         self._client = client
         self._handle = handle
         # The workers share this machine's cores: a thread too many takes one from another worker.
-        share = len(os.sched_getaffinity(0)) // (spec.options.expected_workers or 1)
+        share = num_cores() // (spec.options.expected_workers or 1)
         self._mergers = make_mergers(spec, num_threads=max(share, 1))
         self._members = tuple(spec.members.values())
         only = self._members[0]

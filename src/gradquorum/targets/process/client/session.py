@@ -15,7 +15,9 @@ import msgspec
 
 from gradquorum.core.errors import ClosedError, UnavailableError
 from gradquorum.core.system.clock import monotonic
+from gradquorum.core.system.forks import at_fork
 from gradquorum.core.system.locks import new_rlock
+from gradquorum.core.system.support import require_processes
 from gradquorum.core.system.threads import KeyLocks, after_other_threads
 from gradquorum.targets.futures import LongWait
 from gradquorum.targets.process.client.connection import Connection
@@ -73,6 +75,7 @@ def connect_to(address: str | os.PathLike[str], authkey: bytes | None) -> str:
         InvalidArgumentError: the address or the key is none.
         UnavailableError: it is not, or does not know us. The key is as it was.
     """
+    require_processes(f"address={address!r}", "use threads and the local target")
     check_key(authkey)
     path = as_path(address)
     before = known_key(path)
@@ -103,7 +106,7 @@ def _after_fork() -> None:
     _main_thread = threading.main_thread().ident
 
 
-os.register_at_fork(after_in_child=_after_fork)
+at_fork(after_in_child=_after_fork)
 
 _main_thread = threading.main_thread().ident
 """Changes in a fork only."""

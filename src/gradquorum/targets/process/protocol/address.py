@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import glob
 import itertools
 import os
@@ -20,6 +19,8 @@ from typing import NamedTuple
 
 from gradquorum.core.errors import InvalidArgumentError, UnavailableError, no_descriptor
 from gradquorum.core.system.clock import monotonic
+from gradquorum.core.system.file_locks import try_lock
+from gradquorum.core.system.forks import at_fork
 
 _KEY_SUFFIX = ".key"
 _KEY_BYTES = 32
@@ -79,7 +80,7 @@ def _after_fork() -> None:
         sock.close()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+at_fork(after_in_child=_after_fork)
 
 
 def is_from_signal_handler(error: BaseException) -> bool:
@@ -293,15 +294,13 @@ class Address:
                     f"address: expected a path in a folder where files can be made: {error}; give another path"
                 ) from error
             try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                if not try_lock(lock):
+                    raise InvalidArgumentError(
+                        f"address: expected one that is free, but another server uses {self.path}"
+                    )
                 with contextlib.suppress(FileNotFoundError):
                     if os.path.samestat(os.fstat(lock), os.stat(name)):
                         return lock
-            except BlockingIOError:
-                os.close(lock)
-                raise InvalidArgumentError(
-                    f"address: expected one that is free, but another server uses {self.path}"
-                ) from None
             except BaseException as error:
                 os.close(lock)
                 if isinstance(error, OSError):
@@ -404,12 +403,11 @@ def _remove_dead_directories() -> None:
     places = [glob.glob(os.path.join(glob.escape(folder), f"{_PREFIX}*", _NAME + _KEY_SUFFIX)) for folder in folders]
     for name in itertools.chain(*places):
         with (
-            contextlib.suppress(OSError),  # another user's, gone meanwhile, or locked: then its server lives
+            contextlib.suppress(OSError),  # another user's, or gone meanwhile
             open(name, "rb", opener=_open_at_once) as file,
         ):
             is_old = time.time() - os.fstat(file.fileno()).st_mtime > _DEAD_AFTER_SECONDS
-            if is_old and _is_key(file.fileno()):
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if is_old and _is_key(file.fileno()) and try_lock(file.fileno()):  # A live server holds the lock.
                 _remove_server_directory(os.path.dirname(name))
 
 

@@ -14,13 +14,11 @@ from __future__ import annotations
 import array
 import contextlib
 import errno
-import fcntl
 import functools
 import os
 import select
 import socket
 import struct
-import termios
 import time
 from collections.abc import Callable
 from multiprocessing import AuthenticationError, connection
@@ -29,6 +27,7 @@ from typing import Any
 from gradquorum.core.errors import no_descriptor
 from gradquorum.core.system.clock import monotonic
 from gradquorum.core.system.locks import new_lock, try_acquire
+from gradquorum.core.system.sockets import AT_ONCE, has_unread
 from gradquorum.targets.process.protocol.address import is_from_signal_handler, sockets
 from gradquorum.targets.process.protocol.messages import MAX_MESSAGE_BYTES
 
@@ -42,7 +41,6 @@ _LENGTH = struct.Struct("!i")
 """Length prefix of each message. A negative length is refused."""
 _READ_AHEAD_BYTES = 1 << 13
 """Most messages are shorter: they come with their length in one system call."""
-_AT_ONCE = socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL
 _FIRST_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS = 0.001, 0.05
 
 
@@ -120,14 +118,14 @@ class Channel:
                 if descriptor is not None:
                     rights = (socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", [descriptor]))
                     self._wait_for_room()
-                    self._socket.sendmsg([b"\1"], [rights], _AT_ONCE)
+                    self._socket.sendmsg([b"\1"], [rights], AT_ONCE)
         except OSError as error:
             raise _broken(error) from error
 
     def _write(self, data: bytes | memoryview) -> None:
         while True:
             try:
-                written = self._socket.send(data, _AT_ONCE)
+                written = self._socket.send(data, AT_ONCE)
             except BlockingIOError:
                 written = 0
             if written == len(data):
@@ -151,7 +149,7 @@ class Channel:
         if not acquired:
             return True
         try:
-            self._socket.send(frame(message), _AT_ONCE)
+            self._socket.send(frame(message), AT_ONCE)
         except BlockingIOError:
             return True
         except OSError:
@@ -166,19 +164,16 @@ class Channel:
         For the receiving thread. False after `ANSWER_SECONDS`: a process that is only stopped may still read it.
         """
         until, pause = monotonic() + ANSWER_SECONDS, _FIRST_PAUSE_SECONDS
-        while self._has_unread() and monotonic() < until:  # no poll tells when that ends
-            if self.readable(pause) and self._has_unread():
+        while has_unread(self._descriptor) and monotonic() < until:  # no poll tells when that ends
+            if self.readable(pause) and has_unread(self._descriptor):
                 time.sleep(pause)
             pause = min(2 * pause, _LONGEST_PAUSE_SECONDS)
         # Linux sets this before it drops what a closed socket has not read.
         return self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNRESET
 
-    def _has_unread(self) -> bool:
-        return any(fcntl.ioctl(self._descriptor, termios.TIOCOUTQ, bytes(4)))
-
     def sender(self, message: bytes) -> Callable[[], Any]:
         """Return a callable that sends a short message in one C call, without waiting and without the send lock."""
-        return functools.partial(self._socket.send, frame(message), _AT_ONCE)
+        return functools.partial(self._socket.send, frame(message), AT_ONCE)
 
     def receive(self, max_bytes: int = MAX_MESSAGE_BYTES, *, ahead: bool = False) -> bytes:
         """Return the next message.

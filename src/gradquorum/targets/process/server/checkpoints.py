@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import logging
 import os
 import threading
@@ -20,8 +19,9 @@ from gradquorum.core.host.host import RoundHost
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.rounds.records import Prefix, Snapshot
 from gradquorum.core.rounds.waiters import Handle
+from gradquorum.core.system.file_locks import try_lock, unlock
 from gradquorum.core.system.locks import new_lock
-from gradquorum.targets.checkpoint_folder import checkpoint_name, is_same_file, remove_durably, shared_name_of, try_lock
+from gradquorum.targets.checkpoint_folder import checkpoint_name, is_same_file, remove_durably, shared_name_of
 from gradquorum.targets.interface import PRIVATE
 from gradquorum.targets.process.protocol.codec import from_json, to_json
 from gradquorum.targets.process.server.journal import Journal
@@ -110,7 +110,7 @@ class Checkpoints:
         """Let another server have the folder. In a forked child, which shares the lock, that changes nothing."""
         if self._lock >= 0:
             if os.getpid() == self._pid:
-                fcntl.flock(self._lock, fcntl.LOCK_UN)  # a child forked a moment ago may still have the descriptor, too
+                unlock(self._lock)  # a child forked a moment ago may still have the descriptor, too
             lock, self._lock = self._lock, -1  # the number will be another file's
             os.close(lock)
 

@@ -12,11 +12,11 @@ import secrets
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from gradquorum.core.checkpoint.files import sync_folder
 from gradquorum.core.checkpoint.journal import Link, State, journal_path, make_record
 from gradquorum.core.host.compaction import Compactor
 from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.rounds.records import Contribution, Prefix
+from gradquorum.core.system.files import sync_folder
 
 _SPARE_BYTES = 32 << 20
 """A journal may have this size on top of twice that of its round. That bounds the disk and the time of a restart."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
-import os
 import weakref
 from queue import Empty, SimpleQueue
 
@@ -18,6 +17,7 @@ from gradquorum.core.inputs.specs import RoundSpec, SparseSpec
 from gradquorum.core.rounds.membership import Worker
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.background import background
+from gradquorum.core.system.cores import num_cores
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.targets.codec import from_worker
 from gradquorum.targets.interface import PRIVATE
@@ -44,7 +44,7 @@ class HostedRound:
         self.spec = spec
         self.file = file
         """The checkpoint file, if any. With one, the round outlives its handles and the server."""
-        cores = len(os.sched_getaffinity(0))
+        cores = num_cores()
         reducers = make_reducers(spec, num_threads=max(cores // 2, 1))  # the other cores are the workers'
         if file is None:
             self._compactor = Compactor(spec, reducers, merges_late=True)

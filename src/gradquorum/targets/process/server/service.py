@@ -17,6 +17,7 @@ from gradquorum.core.inputs.specs import RoundSpec
 from gradquorum.core.system.background import background
 from gradquorum.core.system.clock import monotonic
 from gradquorum.core.system.cores import unbound
+from gradquorum.core.system.forks import at_fork
 from gradquorum.core.system.locks import new_rlock
 from gradquorum.core.system.threads import Daemon, SignalSafeEvent, after_other_threads
 from gradquorum.targets.process.protocol import reentrancy
@@ -48,7 +49,7 @@ def _after_fork() -> None:
     reentrancy.forget_all()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+at_fork(after_in_child=_after_fork)
 
 
 class Service:

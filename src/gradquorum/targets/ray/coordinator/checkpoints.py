@@ -19,8 +19,9 @@ from gradquorum.core.host.host import RoundHost
 from gradquorum.core.rounds.records import Snapshot
 from gradquorum.core.rounds.waiters import Handle
 from gradquorum.core.system.clock import monotonic
+from gradquorum.core.system.file_locks import try_lock
 from gradquorum.core.system.locks import new_lock
-from gradquorum.targets.checkpoint_folder import checkpoint_name, file_name, is_same_file, remove_durably, try_lock
+from gradquorum.targets.checkpoint_folder import checkpoint_name, file_name, is_same_file, remove_durably
 from gradquorum.targets.ray.coordinator.committed import CommittedState
 from gradquorum.targets.ray.protocol.messages import TakeKey
 from gradquorum.targets.status import SaveLog

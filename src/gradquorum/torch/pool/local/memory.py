@@ -7,7 +7,6 @@ parameter it was, a worker allows writes for one batch: the kernel then copies e
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import mmap
 import os
 import weakref
@@ -17,8 +16,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from gradquorum.core.system import pages
 from gradquorum.core.system.memfd import MemoryFile, MemoryHandle
-from gradquorum.core.system.pages import whole_pages
 
 _PAGE = mmap.PAGESIZE
 _PRESENT, _SWAPPED, _OF_FILE = 4, 2, 1
@@ -52,12 +51,7 @@ class _Mapping:
 
     def __init__(self, address: Address) -> None:
         self.memory = np.frombuffer(MemoryFile.attach(address.file, address.file_bytes, private=True).map, np.uint8)
-        self.protect(mmap.PROT_READ)
-
-    def protect(self, rights: int) -> None:
-        start, length = ctypes.c_void_p(self.memory.ctypes.data), ctypes.c_size_t(len(self.memory))
-        if ctypes.CDLL(None, use_errno=True).mprotect(start, length, rights):
-            raise OSError(ctypes.get_errno(), "mprotect has failed")
+        pages.protect(self.memory, is_writable=False)
 
 
 _mappings = weakref.WeakValueDictionary[str, _Mapping]()
@@ -85,15 +79,15 @@ def noting_writes(addresses: Iterable[Address]) -> Iterator[list[Address]]:
     mappings = {mapping for _, mapping in found}
     try:
         for mapping in mappings:
-            mapping.protect(mmap.PROT_READ | mmap.PROT_WRITE)
+            pages.protect(mapping.memory, is_writable=True)
         yield written
     finally:
         for address, mapping in found:
-            start, length = mapping.memory.ctypes.data + address.offset, whole_pages(address.num_bytes)
+            start, length = mapping.memory.ctypes.data + address.offset, pages.whole_pages(address.num_bytes)
             flags = np.frombuffer(os.pread(pagemap, length // _PAGE * 8, start // _PAGE * 8), np.uint64) >> 61
             if np.isin(flags, (_PRESENT, _SWAPPED)).any():
                 written.append(address)
-                ctypes.CDLL(None).madvise(ctypes.c_void_p(start), ctypes.c_size_t(length), mmap.MADV_DONTNEED)
+                pages.discard(start, length, is_shared=False)
         os.close(pagemap)
         for mapping in mappings:
-            mapping.protect(mmap.PROT_READ)
+            pages.protect(mapping.memory, is_writable=False)

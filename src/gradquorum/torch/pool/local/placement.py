@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import os
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -12,6 +11,7 @@ import torch
 
 from gradquorum.core.errors import InvalidArgumentError, no_memory
 from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
+from gradquorum.core.system.cores import num_cores
 from gradquorum.core.system.pages import Bytes
 from gradquorum.pool.pickling import decode
 from gradquorum.pool.worker import Parcel, Task
@@ -80,7 +80,7 @@ class SharedPlacement(AbstractPlacement):
                 members[name + _ROWS] = sparse_spec(one, one.dtype, "SUM")
         self._slots = self._slots or Slots.create(self._num_slots)
         # The merge has all cores, as the workers wait for it. They share the cores for their own gradients.
-        cores = len(os.sched_getaffinity(0))
+        cores = num_cores()
         self._sums = SharedSums(self._slots, members, cores)
         make_sums = functools.partial(SharedSums, self._slots, members, max(cores // self._num_slots, 1))
         return _Link(make_sums, {address: name for name, address in self._storages.addresses().items()})

@@ -7,18 +7,17 @@ dies ends with it, and if a worker hangs with the lock, the others put their byt
 
 from __future__ import annotations
 
-import fcntl
 import functools
 import mmap
 import os
-import resource
 import struct
 import weakref
 from collections.abc import Callable
 
 import numpy as np
 
-from gradquorum.core.system import pages
+from gradquorum.core.system import limits, pages
+from gradquorum.core.system.file_locks import try_lock_byte, unlock_byte
 from gradquorum.core.system.memfd import MemoryFile, MemoryHandle, make_sealed
 from gradquorum.core.system.pages import Bytes
 
@@ -40,9 +39,7 @@ class Slots:
     @classmethod
     def create(cls, num_slots: int) -> Slots:
         """Make empty slots."""
-        file_bytes = resource.getrlimit(resource.RLIMIT_FSIZE)[0]
-        if not 0 <= file_bytes < _FILE_BYTES:
-            file_bytes = _FILE_BYTES
+        file_bytes = limits.file_bytes(at_most=_FILE_BYTES)
         name = f"gradquorum-{os.urandom(16).hex()}"
         file = MemoryFile(make_sealed(name, file_bytes, reserve=False), name, mmap.PAGESIZE)
         slots = cls(file, file_bytes // num_slots // mmap.PAGESIZE * mmap.PAGESIZE)
@@ -58,7 +55,7 @@ class Slots:
         Returns:
             None, or the content if the slot cannot take it. The caller must then bring it to the chief.
         """
-        if _STAMP.size + num_bytes > self._slot_bytes or not self._try_lock(slot):
+        if _STAMP.size + num_bytes > self._slot_bytes or not try_lock_byte(self._descriptor, slot):
             content = np.zeros(num_bytes, np.uint8)
             write(content)
             return content
@@ -70,7 +67,7 @@ class Slots:
                 stamp[0] = num_bytes
                 stamp[1] = step
         finally:
-            fcntl.lockf(self._descriptor, fcntl.LOCK_UN, 1, slot)
+            unlock_byte(self._descriptor, slot)
         return None
 
     def get(self, slot: int, step: int) -> Bytes:
@@ -83,13 +80,6 @@ class Slots:
         """Give the memory back, even if a forked child still has the file."""
         self._mappings.clear()
         pages.punch_hole(self._descriptor, 0, _FILE_BYTES)
-
-    def _try_lock(self, slot: int) -> bool:
-        try:
-            fcntl.lockf(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, slot)
-        except OSError:
-            return False
-        return True
 
     def _map(self, slot: int, num_bytes: int) -> Bytes:
         end = _STAMP.size + num_bytes

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Mapping
@@ -234,4 +233,4 @@ def _after_fork() -> None:
             storages.after_fork()
 
 
-os.register_at_fork(after_in_child=_after_fork)  # It runs after the hook of `segments`, which was registered first.
+forks.at_fork(after_in_child=_after_fork)  # It runs after the hook of `segments`, which was registered first.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import weakref
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -14,6 +13,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from gradquorum.core.engine.dense_adam import AdamTable, Backlog
+from gradquorum.core.system.forks import at_fork
 from gradquorum.pool.pickling import encode
 from gradquorum.pool.worker import Parcel
 from gradquorum.torch import _compat
@@ -201,4 +201,4 @@ def _after_fork() -> None:
         waiting.after_fork()
 
 
-os.register_at_fork(after_in_child=_after_fork)  # It runs after the hook of `storages`, which was registered first.
+at_fork(after_in_child=_after_fork)  # It runs after the hook of `storages`, which was registered first.

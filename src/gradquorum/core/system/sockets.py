@@ -1,0 +1,28 @@
+"""What only Linux can do with a socket. Servers and pools use it."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import sys
+
+if sys.platform != "win32":
+    import fcntl
+    import termios
+
+AT_ONCE = getattr(socket, "MSG_DONTWAIT", 0) | getattr(socket, "MSG_NOSIGNAL", 0)
+"""The flags of a `send` that neither waits nor raises SIGPIPE."""
+_F_SETSIG = 10
+
+
+def has_unread(descriptor: int) -> bool:
+    """Tell whether the peer has yet to read something that was sent to it."""
+    return any(fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4)))
+
+
+def kill_group_on_event(descriptor: int) -> None:
+    """Have the kernel kill this process's group as soon as a socket gets data or loses its peer."""
+    fcntl.fcntl(descriptor, fcntl.F_SETOWN, -os.getpgrp())
+    fcntl.fcntl(descriptor, _F_SETSIG, signal.SIGKILL)
+    fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_ASYNC)

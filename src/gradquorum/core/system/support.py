@@ -1,0 +1,50 @@
+"""Which parts of the library this system can run. Each part asks before it changes anything."""
+
+from __future__ import annotations
+
+import sys
+
+from gradquorum.core.errors import UnsupportedSystemError
+
+
+def is_linux() -> bool:
+    """Tell whether this is Linux, where all parts run."""
+    return sys.platform == "linux"
+
+
+def is_windows() -> bool:
+    """Tell whether this is Windows, which has no fork and few signals."""
+    return sys.platform == "win32"
+
+
+def require_processes(where: str, instead: str) -> None:
+    """Raise unless processes can share memory here. `where` names the call, and `instead` says what works."""
+    if not is_linux():
+        raise _needs_linux(f"{where}: several processes need", instead)
+
+
+def require_keyed_tables() -> None:
+    """Raise unless tables can grow in place here."""
+    if not is_linux():
+        raise _needs_linux("keyed tables need", "use a table with a fixed number of rows")
+
+
+def require_ray() -> None:
+    """Raise on Windows. Our parts on Ray use nothing that macOS lacks, so it is not refused."""
+    if is_windows():
+        raise _needs_linux("gradquorum's parts on Ray need", "use threads and the local target")
+
+
+def how_to_compile() -> str:
+    """Return what the user of this system must do to get the native engine."""
+    again = "run in gradquorum's folder: pip install --force-reinstall --no-deps --no-cache-dir ."
+    if is_windows():
+        return f"install MinGW-w64 (MSVC cannot build it), set CXX=g++ and CMAKE_GENERATOR=Ninja, and {again}"
+    if sys.platform == "darwin":
+        return f"install a C++ compiler with xcode-select --install, and {again}"
+    return f"install g++ or clang++, and {again}"
+
+
+def _needs_linux(subject: str, instead: str) -> UnsupportedSystemError:
+    linux = "WSL" if is_windows() else "a Linux container"
+    return UnsupportedSystemError(f"{subject} Linux, and this is {sys.platform}; {instead}, or run under {linux}")

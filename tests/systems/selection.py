@@ -1,0 +1,58 @@
+"""Pytest plugin that leaves out what this system cannot run. On Linux it does nothing.
+
+A test is skipped if it is marked `linux` or `posix`, or if the library refuses what it uses. `test_parts.py` checks
+that the library refuses no more than it should.
+"""
+
+from pathlib import Path
+
+import pytest
+
+from gradquorum.core.errors import UnsupportedSystemError
+from gradquorum.core.system.support import is_linux, is_windows
+
+TESTS = Path(__file__).parents[1]
+LINUX_ONLY = [
+    "pool",
+    "targets",
+    "torch/pool",
+    "cli/test_demo_processes.py",
+    "cli/test_demo_ray.py",
+    "cli/test_memory.py",
+    "cli/test_serve.py",
+    "cli/test_serve_checkpoints.py",
+    "cli/test_top.py",
+    "cli/test_top_ray.py",
+    "tables/test_shared_table.py",
+    # These test the project's own tools, and its build.
+    "benchmarks",
+    "fuzz",
+    "typing",
+    "install/test_dist.py",
+    "install/test_install.py",
+    "test_site.py",
+]
+"""Other systems do not even import these."""
+
+
+def pytest_ignore_collect(collection_path):
+    if not is_linux() and any(collection_path.is_relative_to(TESTS / path) for path in LINUX_ONLY):
+        return True
+    return None  # False would overrule --ignore.
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item):
+    if not is_linux() and (mark := item.get_closest_marker("linux")):
+        pytest.skip(mark.kwargs.get("reason", "needs Linux"))
+    if is_windows() and (mark := item.get_closest_marker("posix")):
+        pytest.skip(mark.kwargs.get("reason", "needs fork, or signals or files that Windows lacks"))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item, call):
+    is_refused = call.excinfo is not None and call.excinfo.errisinstance(UnsupportedSystemError)
+    if is_refused and not is_linux() and not item.path.is_relative_to(TESTS / "systems"):
+        refusal = pytest.skip.Exception(str(call.excinfo.value).partition(",")[0], _use_item_location=True)
+        call.excinfo = pytest.ExceptionInfo.from_exc_info((type(refusal), refusal, call.excinfo.tb))
+    return (yield)
