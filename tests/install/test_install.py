@@ -1,6 +1,7 @@
-"""What an install does when the compiler fails, and when there is none."""
+"""What an install does when the compiler fails, when it cannot build the kernels, and when there is none."""
 
 import os
+import shutil
 import sys
 from pathlib import Path
 
@@ -62,3 +63,65 @@ def test_install_when_there_is_no_compiler_expect_the_reference_engine_and_one_w
     used = run_python(USE.format(site=os.fspath(site)), site)
     assert used.returncode == 0, used.stderr
     assert used.stdout.split("\n")[0] == "reference [10.0, 31.0]"
+
+
+# Each is the real compiler with further options, which take away something that the kernels need.
+UNABLE_COMPILERS = {
+    "no vector extensions": "'-Dvector_size(bytes)=unused'",
+    "no C++17": "-std=c++14",
+}
+
+
+def mock_compiler(folder, options):
+    real = shutil.which("g++")
+    if real is None:
+        pytest.skip("the mock compilers are made of g++")
+    mock = folder / "mock-c++"
+    mock.write_text(f'#!/bin/sh\nexec {real} "$@" {options}\n')
+    mock.chmod(0o755)
+    return os.fspath(mock)
+
+
+@pytest.mark.parametrize("kind", UNABLE_COMPILERS)
+def test_install_when_the_compiler_is_unable_expect_the_reference_engine_and_a_remedy(tmp_path, kind):
+    sources, site = copy_sources(tmp_path / "sources"), tmp_path / "site"
+    compiler = mock_compiler(tmp_path, UNABLE_COMPILERS[kind])
+    done = pip_install(sources, site, CXX=compiler)
+    assert done.returncode == 0, done.stdout
+    assert f"{compiler} cannot build the kernels" in done.stdout
+    assert "installing without the native engine" in done.stdout
+    assert "name it in CXX" in done.stdout
+    used = run_python(USE.format(site=os.fspath(site)), site)
+    assert used.returncode == 0, used.stderr
+    assert used.stdout.split("\n")[0] == "reference [10.0, 31.0]"
+
+
+def test_install_when_the_compiler_is_unable_and_the_engine_is_required_expect_failure(tmp_path):
+    sources, site = copy_sources(tmp_path / "sources"), tmp_path / "site"
+    compiler = mock_compiler(tmp_path, UNABLE_COMPILERS["no vector extensions"])
+    done = pip_install(sources, site, "-Ccmake.define.GRADQUORUM_PYTHON=ON", CXX=compiler)
+    assert done.returncode != 0, done.stdout
+    assert "cannot build the kernels" in " ".join(done.stdout.split())  # CMake wraps the lines of an error.
+    assert "probe.cpp" in done.stdout  # The compiler's own words are shown.
+    assert not (site / "gradquorum").exists()
+
+
+def test_install_when_the_compiler_takes_the_options_of_msvc_expect_no_extension_and_the_way_to_mingw(tmp_path):
+    clang = shutil.which("clang")
+    if clang is None:
+        pytest.skip("needs clang")
+    compiler = tmp_path / "clang-cl"  # Under this name Clang stands in for Microsoft's compiler.
+    compiler.symlink_to(clang)
+    toolchain = tmp_path / "windows.cmake"
+    toolchain.write_text(
+        f'set(CMAKE_SYSTEM_NAME Windows)\nset(CMAKE_CXX_COMPILER "{compiler}")\n'
+        # There is neither a linker nor a compiler of resources for Windows here.
+        "set(CMAKE_CXX_COMPILER_FORCED TRUE)\nset(CMAKE_RC_COMPILER false)\n"
+    )
+    sources, site = copy_sources(tmp_path / "sources"), tmp_path / "site"
+    done = pip_install(sources, site, f"-Ccmake.toolchain-file={toolchain}")
+    assert done.returncode == 0, done.stdout
+    assert "MSVC-like command-line" in done.stdout
+    assert "cannot build the kernels" in done.stdout
+    assert "Install MinGW-w64's g++" in done.stdout
+    assert [file.name for file in (site / "gradquorum").glob("_native.*")] == ["_native.pyi"]
