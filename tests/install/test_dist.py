@@ -57,10 +57,13 @@ def test_wheel_runs_the_demo_on_the_native_engine(shell):
     assert "native engine" in shell("gradquorum demo --compare 0")
 
 
-def test_wheel_passes_the_test_commands_of_cibuildwheel(shell):
+@pytest.mark.parametrize("system", ["linux", "others"])
+def test_wheel_passes_the_test_commands_of_cibuildwheel(shell, system):
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["cibuildwheel"]
     assert settings["test-extras"] == ["cli"]
-    for command in settings["test-command"]:
+    commands = settings.get(system, settings)["test-command"]
+    assert any("--processes" in command for command in commands) == (system == "linux")
+    for command in commands:
         assert "native" in shell(command)
 
 
@@ -82,11 +85,20 @@ def test_sdist_holds_sources_only():
     assert [name for name in names if re.search(r"\.(so|pyc|whl)$|^(build|dist|\.venv[^/]*)/", name)] == []
 
 
-def test_cibuildwheel_builds_for_each_supported_python_on_both_architectures():
+@pytest.mark.parametrize(
+    ("system", "classifier", "tags"),
+    [
+        ("linux", "POSIX :: Linux", ["manylinux_x86_64", "manylinux_aarch64"]),
+        ("macos", "MacOS", ["macosx_x86_64", "macosx_arm64"]),
+        ("windows", "Microsoft :: Windows", ["win_amd64"]),
+    ],
+)
+def test_cibuildwheel_builds_for_each_supported_python_on_each_system(system, classifier, tags):
     pytest.importorskip("cibuildwheel")
     classifiers = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["classifiers"]
+    assert f"Operating System :: {classifier}" in classifiers
     minors = re.findall(r"Python :: 3\.(\d+)", " ".join(classifiers))
     builds = output_of(
-        [sys.executable, "-m", "cibuildwheel", "--platform=linux", "--print-build-identifiers"], cwd=ROOT
+        [sys.executable, "-m", "cibuildwheel", f"--platform={system}", "--print-build-identifiers"], cwd=ROOT
     )
-    assert set(builds.split()) == {f"cp3{minor}-manylinux_{arch}" for minor in minors for arch in ("x86_64", "aarch64")}
+    assert set(builds.split()) == {f"cp3{minor}-{tag}" for minor in minors for tag in tags}
