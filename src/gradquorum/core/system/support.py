@@ -39,7 +39,7 @@ def how_to_compile() -> str:
     """Return what the user of this system must do to get the native engine."""
     again = "run in gradquorum's folder: pip install --force-reinstall --no-deps --no-cache-dir ."
     if is_windows():
-        return f"install MinGW-w64 (MSVC cannot build it), set CXX=g++ and CMAKE_GENERATOR=Ninja, and {again}"
+        return f"install MinGW-w64's g++ (MSVC cannot build it), put it on the PATH, set CXX=g++, and {again}"
     if sys.platform == "darwin":
         return f"install a C++ compiler with xcode-select --install, and {again}"
     return f"install g++ or clang++, and {again}"

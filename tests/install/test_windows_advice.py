@@ -1,0 +1,33 @@
+"""The install and `doctor` tell a user of Windows the same way to the native engine, and it is enough."""
+
+import re
+import sys
+import tomllib
+
+import pytest
+
+from gradquorum.core.system import support
+from tests.install.installing import ROOT
+from tests.systems import pretending
+
+
+def steps_of(advice):
+    """Return the compiler, the PATH and the settings of variables, as far as the advice names them."""
+    return re.findall(r"MinGW-w64's g\+\+|\bPATH\b|\b[A-Z_]+=[\w+]+", advice)
+
+
+def test_advice_for_windows_is_the_same_from_the_install_and_from_doctor(monkeypatch):
+    cmake = (ROOT / "CMakeLists.txt").read_text(encoding="utf-8")
+    (remedy,) = re.findall(r'if\(WIN32\)\s+set\(remedy "(.+)"\)', cmake)
+    monkeypatch.setattr(support, "sys", pretending.named("win32"))
+    assert steps_of(remedy) == steps_of(support.how_to_compile()) == ["MinGW-w64's g++", "PATH", "CXX=g++"]
+
+
+@pytest.mark.parametrize(("system", "arguments"), [("win32", ["-GNinja"]), ("darwin", []), ("linux", [])])
+def test_build_chooses_ninja_on_windows_so_that_cxx_is_obeyed(system, arguments, monkeypatch):
+    reading = pytest.importorskip("scikit_build_core.settings.skbuild_read_settings")
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "platform", system)
+        settings = reading.SettingsReader(project, {}, state="wheel").settings
+    assert settings.cmake.args == arguments
