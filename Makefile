@@ -303,7 +303,7 @@ define cpp_tests
 endef
 CPP_TESTS := $(basename $(notdir $(wildcard cpp/tests/*.cpp)))
 # These are about arithmetic and memory, and take minutes under ThreadSanitizer: `make soak` runs them there.
-LONG_CPP_TESTS := alloc half sketch unit
+LONG_CPP_TESTS := alloc bits half sketch unit
 SHORT_CPP_TESTS := $(filter-out $(LONG_CPP_TESTS),$(CPP_TESTS))
 
 sanitize-cpp: $(MAIN)/.package
