@@ -1,6 +1,6 @@
 # Builds for other systems, made on Linux for x86-64. The Makefile includes this.
 
-.PHONY: build-windows
+.PHONY: build-windows test-windows-cpp test-arm build-macos
 
 # $(1): a program. $(2): the Debian package that has it.
 need = command -v $(1) >/dev/null || \
@@ -8,6 +8,23 @@ need = command -v $(1) >/dev/null || \
 NEED_MICROMAMBA = command -v micromamba >/dev/null || \
                   { echo "make: $@ comes from conda-forge; install micromamba" >&2; exit 1; }
 FROM_CONDA_FORGE := micromamba create --quiet --yes --override-channels --channel conda-forge
+
+# $(1): the name of a toolchain file here. $(2): the build folder. $(3): what ctest runs under.
+define cross_cpp_tests
+	@$(MAIN)/bin/cmake -S . -B $(2) -G Ninja --log-level=WARNING -DCMAKE_MAKE_PROGRAM=$(CURDIR)/$(MAIN)/bin/ninja \
+	  --toolchain $(CURDIR)/tests/systems/$(1).cmake -DGRADQUORUM_BUILD_TESTS=ON -DGRADQUORUM_PYTHON=OFF \
+	  -DCMAKE_COMPILE_WARNING_AS_ERROR=ON
+	@$(MAIN)/bin/cmake --build $(2)
+	@$(3) $(MAIN)/bin/ctest --test-dir $(2) --parallel 2 --output-on-failure --no-tests=error
+endef
+
+# --- Arm --------------------------------------------------------------------------------------------------------------
+
+test-arm: $(MAIN)/.package ## the C++ tests for arm64, emulated; one compares bits with x86-64 (needs a cross compiler and QEMU)
+	@$(call need,aarch64-linux-gnu-g++,g++-aarch64-linux-gnu)
+	@$(call need,qemu-aarch64,qemu-user)
+	$(call cross_cpp_tests,arm,build/arm)
+	@echo "make test-arm: everything passed."
 
 # --- Windows ----------------------------------------------------------------------------------------------------------
 # WINDOWS/python  Windows' own Python
@@ -51,3 +68,47 @@ $(WINDOWS)/.wheel: $(NATIVE_INPUTS) $(PYTHON_SOURCES) tests/systems/windows.cmak
 
 build-windows: $(WINDOWS)/.wheel ## a wheel for Windows, in build/windows/dist (needs MinGW and micromamba)
 	@echo "make build-windows: built" $(WINDOWS)/dist/*.whl
+
+# Wine gets no network but loopback. Its server is waited for, so that nothing stays behind.
+UNDER_WINE = WINEPREFIX=$(CURDIR)/$(WINDOWS)/cpp-prefix WINEDEBUG=-all WINEDLLOVERRIDES="mscoree,mshtml=" \
+             unshare --net $(if $(filter 0,$(shell id -u)),,--map-root-user) \
+             sh -c 'ip link set lo up && wine winecfg -v win10 && "$$@"; status=$$?; wineserver -w; exit $$status' -
+
+test-windows-cpp: $(MAIN)/.package ## the C++ tests for Windows, under Wine (needs MinGW and Wine)
+	@$(NEED_MINGW)
+	@$(call need,wine,wine wine64)
+	@$(call need,ip,iproute2)
+	$(call cross_cpp_tests,windows,$(WINDOWS)/cpp,$(UNDER_WINE))
+	@echo "make test-windows-cpp: everything passed."
+
+# --- macOS ------------------------------------------------------------------------------------------------------------
+# Zig's package has Clang with the headers of macOS. Nothing is linked, as that would not be against Apple's libraries.
+
+MACOS := build/macos
+MACOS_VERSION := $(shell sed -n 's/.*MACOSX_DEPLOYMENT_TARGET = "\([0-9.]*\)".*/\1/p' pyproject.toml)
+MACOS_PLATFORM_aarch64 := osx-arm64
+MACOS_PLATFORM_x86_64 := osx-64
+ZIG_VERSION := 0.16.0
+ZIG := $(MACOS)/zig-$(ZIG_VERSION)/ziglang/zig
+# Zig brings a C++ library of its own, so it turns off the errors for what Apple's lacks in that version. We want them.
+APPLE_LIBRARY := -U_LIBCPP_HAS_VENDOR_AVAILABILITY_ANNOTATIONS -D_LIBCPP_HAS_VENDOR_AVAILABILITY_ANNOTATIONS=1
+
+$(ZIG): | $(MAIN)/.package
+	$(MAIN)/bin/python -m pip install --quiet --disable-pip-version-check --target $(MACOS)/zig-$(ZIG_VERSION) ziglang==$(ZIG_VERSION)
+
+# Only the headers are used.
+$(MACOS)/aarch64/python $(MACOS)/x86_64/python: $(MACOS)/%/python:
+	@$(NEED_MICROMAMBA)
+	$(FROM_CONDA_FORGE) --prefix $(CURDIR)/$@ --platform $(MACOS_PLATFORM_$*) --no-deps python=3.11
+
+$(MACOS)/%/.compiled: $(NATIVE_INPUTS) | $(ZIG) $(MACOS)/%/python $(MAIN)/.package
+	@nanobind=$$($(MAIN)/bin/python -m nanobind --include_dir) && for source in cpp/probe.cpp cpp/bind/*.cpp; do \
+	  echo "make: compiling $$source for macOS $(MACOS_VERSION) on $*"; \
+	  ZIG_GLOBAL_CACHE_DIR=$(MACOS)/cache ZIG_LOCAL_CACHE_DIR=$(MACOS)/cache $(ZIG) c++ -target $*-macos.$(MACOS_VERSION) \
+	    $(APPLE_LIBRARY) -std=c++17 -O1 -g0 -Wall -Wextra -Werror -Icpp/include -isystem "$$nanobind" \
+	    -isystem $(@D)/python/include/python3.11 -c $$source -o $(@D)/$$(basename $$source .cpp).o || exit 1; \
+	done
+	@touch $@
+
+build-macos: $(MACOS)/aarch64/.compiled $(MACOS)/x86_64/.compiled ## compile the C++ for macOS on arm64 and x86-64 (needs micromamba)
+	@echo "make build-macos: it compiles without a warning."
