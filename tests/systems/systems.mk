@@ -1,6 +1,6 @@
 # Builds for other systems, made on Linux for x86-64. The Makefile includes this.
 
-.PHONY: build-windows test-windows-cpp test-arm build-macos
+.PHONY: build-windows test-windows-cpp test-arm build-macos lint-workflows
 
 # $(1): a program. $(2): the Debian package that has it.
 need = command -v $(1) >/dev/null || \
@@ -112,3 +112,17 @@ $(MACOS)/%/.compiled: $(NATIVE_INPUTS) | $(ZIG) $(MACOS)/%/python $(MAIN)/.packa
 
 build-macos: $(MACOS)/aarch64/.compiled $(MACOS)/x86_64/.compiled ## compile the C++ for macOS on arm64 and x86-64 (needs micromamba)
 	@echo "make build-macos: it compiles without a warning."
+
+# --- GitHub's workflows -----------------------------------------------------------------------------------------------
+
+# The version is exact, so that a new release never breaks a commit that passed.
+ACTIONLINT_VERSION := 1.7.12
+ACTIONLINT := build/actionlint-$(ACTIONLINT_VERSION)/bin/actionlint
+
+$(ACTIONLINT):
+	@$(NEED_MICROMAMBA)
+	$(FROM_CONDA_FORGE) --prefix $(CURDIR)/$(@:/bin/actionlint=) actionlint=$(ACTIONLINT_VERSION)
+
+lint-workflows: $(ACTIONLINT) ## actionlint on .github/workflows (needs micromamba)
+	$(ACTIONLINT) .github/workflows/*.yml
+	@echo "make lint-workflows: nothing to complain about."

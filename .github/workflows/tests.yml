@@ -1,0 +1,65 @@
+name: tests
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: tests-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  # .ci/run does more, but it needs the compiler for which the instruction counts were accepted.
+  linux:
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - name: Install Clang and its fuzzer
+        run: sudo apt-get update && sudo apt-get install --yes clang libclang-rt-dev
+      - run: make lint test test-slow sanitize-cpp
+
+  others:
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [windows-2022, macos-15]
+        python: ["3.11", "3.13"] # From 3.12 on, the extension is built for the stable ABI.
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    defaults:
+      run:
+        shell: bash # It stops at the first command that fails, on Windows too.
+    env:
+      SKBUILD_CMAKE_DEFINE: GRADQUORUM_PYTHON=ON # Without the native engine the install fails.
+      OMP_WAIT_POLICY: passive # PyTorch's idle threads would spin on the cores that the other tests need.
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - name: Choose the runner's MinGW
+        if: runner.os == 'Windows'
+        run: echo CXX=g++ >> "$GITHUB_ENV"
+      - name: Install
+        run: |
+          python -m pip install --upgrade "pip>=25.1"
+          python -m pip install ".[cli]" --group test --group torch
+      # The folders are those of SYSTEM_TESTS in tests/systems/python.mk. JAX and TensorFlow are not installed here.
+      - run: python -m pytest -n auto --tier ci tests --ignore=tests/jax --ignore=tests/tensorflow
