@@ -23,7 +23,7 @@ SHELL := /bin/sh
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
 .PHONY: help demo compare tutorial test test-core test-torch test-slow test-frameworks test-ray test-newest test-oldest test-dist test-all lint bench \
-        soak soak-plain soak-frameworks soak-ray soak-released soak-sanitize sanitize sanitize-cpp sanitize-python fuzz guard \
+        soak soak-plain soak-frameworks soak-ray soak-released soak-sanitize soak-systems sanitize sanitize-cpp sanitize-python fuzz guard \
         accept-instructions docs dist build-main build-all build-newest build-fuzzers build-sanitized build-dist clean FORCE
 
 MAIN := .venv
@@ -222,7 +222,7 @@ test-oldest: $(OLDEST)/.frameworks ## the tests of PyTorch on the oldest PyTorch
 test-all: test test-slow test-frameworks test-ray guard ## test, test-slow, test-frameworks, test-ray and guard
 	@echo "make test-all: everything passed."
 
-soak: soak-plain soak-frameworks soak-ray soak-released soak-sanitize test-oldest guard ## the next five, test-oldest and guard; before a release
+soak: soak-plain soak-frameworks soak-ray soak-released soak-sanitize soak-systems test-oldest guard ## the next six, test-oldest and guard; before a release
 	@echo "make soak: everything passed."
 
 # $(1): the tests to run in the soak tier.
@@ -248,6 +248,8 @@ soak-sanitize: $(MAIN)/.package $(SANITIZED)/.group-test ## more tests under the
 	$(call check_engine,$(INSTRUMENTED))
 	$(INSTRUMENTED) $(PYTEST) $(SANITIZER_OPTIONS) $(NATIVE_TESTS) $(PYTEST_ARGS)
 	$(call cpp_tests,thread,$(LONG_CPP_TESTS))
+
+soak-systems: test-arm test-windows-cpp test-windows build-macos test-macos ## Arm, Windows and macOS, as far as Linux can test them
 
 # mypy reads PyTorch's types, and the tests of $(MAIN) must run without any framework.
 lint: $(ALL)/.group-lint ## ruff, mypy, and the layers of the imports
