@@ -116,7 +116,9 @@ def test_install_when_the_compiler_takes_the_options_of_msvc_expect_no_extension
     toolchain.write_text(
         f'set(CMAKE_SYSTEM_NAME Windows)\nset(CMAKE_CXX_COMPILER "{compiler}")\n'
         # There is neither a linker nor a compiler of resources for Windows here.
-        "set(CMAKE_CXX_COMPILER_FORCED TRUE)\nset(CMAKE_RC_COMPILER false)\n"
+        "set(CMAKE_CXX_COMPILER_FORCED TRUE)\n"
+        # CMake takes the bare word `false` for no compiler, and then configures again without end.
+        f'set(CMAKE_RC_COMPILER "{shutil.which("false")}")\n'
     )
     sources, site = copy_sources(tmp_path / "sources"), tmp_path / "site"
     done = pip_install(sources, site, f"-Ccmake.toolchain-file={toolchain}")
