@@ -151,6 +151,7 @@ class RowWiseAdagrad(FusedOptimizer, torch.optim.Optimizer):  # type: ignore[mis
     """
 
     _stepper_class = RowWiseAdagradStepper
+    _uncast_entries = ("ids", "sum")
 
     def __init__(
         self, params: Any, lr: float = 1e-2, eps: float = 1e-8, weight_decay: float = 0, *, maximize: bool = False

@@ -33,6 +33,8 @@ class FusedOptimizer:
 
     _stepper_class: type[AbstractStepper]
     _was_made_fused = False
+    _uncast_entries: tuple[str, ...] = ("ids",)
+    """The entries of a parameter's state that do not have its dtype. `_restore_state` loads them."""
 
     @property
     def _step_supports_amp_scaling(self) -> bool:
@@ -98,9 +100,12 @@ class FusedOptimizer:
         """
         loaded: dict[str, Any] = {}
 
-        def check(_: Any, final: dict[str, Any]) -> None:
+        def check(_: Any, final: dict[str, Any]) -> dict[str, Any]:
             loaded.update(final)
+            if _group_sizes(final["param_groups"]) != _group_sizes(self.param_groups):
+                return final  # PyTorch refuses that.
             self._check_keyed_states(final)
+            return {**final, "state": self._states_to_cast(final)}
 
         def restore(_: Any) -> None:
             for parameter, key in self._keys_in(loaded):
@@ -113,8 +118,6 @@ class FusedOptimizer:
             super().load_state_dict(state_dict)  # type: ignore[misc] # of the second base
 
     def _check_keyed_states(self, saved: dict[str, Any]) -> None:
-        if [len(one["params"]) for one in saved["param_groups"]] != [len(one["params"]) for one in self.param_groups]:
-            return  # PyTorch refuses that.
         stepper = self._stepper_class
         for parameter, key in self._keys_in(saved):
             state = saved["state"][key]
@@ -125,6 +128,14 @@ class FusedOptimizer:
                 if counts_steps and not state.get("step", -1) >= 0:
                     raise InvalidArgumentError(f"{where}: step: expected a number of steps, got {state.get('step')}")
 
+    def _states_to_cast(self, saved: dict[str, Any]) -> dict[Any, Any]:
+        """Return the saved states with None for the uncast entries. PyTorch would cast those, and warn of that."""
+        states = dict(saved["state"])
+        for _, key in self._keys_in(saved):
+            if names := [name for name in self._uncast_entries if name in states[key]]:
+                states[key] = {**states[key], **dict.fromkeys(names)}
+        return states
+
     def _saved_state(self, parameter: Tensor, state: dict[str, Any]) -> dict[str, Any]:
         """Return a parameter's state with all its numbers, in plain tensors."""
         if type(parameter) is KeyedWeight:
@@ -133,7 +144,7 @@ class FusedOptimizer:
         return state
 
     def _restore_state(self, parameter: Tensor, saved: dict[str, Any]) -> None:
-        """Correct what PyTorch has made of a parameter's saved state."""
+        """Load the uncast entries of a parameter's saved state."""
         if "ids" in saved:
             self.state[parameter]["ids"] = saved["ids"]
 
@@ -152,3 +163,7 @@ class FusedOptimizer:
     def __setstate__(self, attributes: dict[str, Any]) -> None:
         super().__setstate__(attributes)  # type: ignore[misc] # of the second base
         OPTIMIZERS.add(self)
+
+
+def _group_sizes(groups: Sequence[Group]) -> list[int]:
+    return [len(group["params"]) for group in groups]
