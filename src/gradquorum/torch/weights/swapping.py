@@ -104,14 +104,19 @@ def run_with_predecessors(
     inputs: tuple[object, ...] = (),
     allow_unreachable: bool = False,
     accumulate_grad: bool = False,
+    **options: object,
 ) -> Gradients:
-    """Run a backward pass. If it is only for some inputs, let it also reach the leaves that they were before a swap."""
+    """Run a backward pass. If it is only for some inputs, let it also reach the leaves that they were before a swap.
+
+    The `options` are those that later releases of PyTorch have added. They are passed on.
+    """
     arguments = outputs, grads, retain_graph, create_graph
+    options["accumulate_grad"] = accumulate_grad
     earlier = _predecessors_of(inputs)
     if not earlier:
-        return run(*arguments, inputs, allow_unreachable=allow_unreachable, accumulate_grad=accumulate_grad)
+        return run(*arguments, inputs, allow_unreachable=allow_unreachable, **options)
     places, leaves = zip(*earlier, strict=True)
-    results = run(*arguments, (*inputs, *leaves), allow_unreachable=True, accumulate_grad=accumulate_grad)
+    results = run(*arguments, (*inputs, *leaves), allow_unreachable=True, **options)
     if accumulate_grad:
         return results
     totals = list(results[: len(inputs)])
