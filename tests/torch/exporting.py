@@ -8,6 +8,8 @@ import textwrap
 import pytest
 import torch
 
+from tests.torch import torchscript
+
 QUIET = pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
 """PyTorch's exporters warn of their own future. A warning that a trace may be wrong stays an error."""
 
@@ -37,7 +39,7 @@ def onnx(model, example, path, dynamo=True):
 
 WAYS = {
     "eager": lambda model, example, path: model,
-    "trace": lambda model, example, path: torch.jit.trace(model, example),
+    "trace": lambda model, example, path: torchscript.trace(model, example),
     "export": lambda model, example, path: program_of(model, example).module(),
     "strict export": lambda model, example, path: program_of(model, example, strict=True).module(),
     "onnx": onnx,

@@ -10,6 +10,7 @@ import pytest
 import gradquorum as gq
 
 torch = pytest.importorskip("torch")
+torchscript = pytest.importorskip("tests.torch.torchscript")
 gqt = pytest.importorskip("gradquorum.torch")
 models = pytest.importorskip("tests.torch.keyed_model")
 exporting = pytest.importorskip("tests.torch.exporting")
@@ -64,13 +65,14 @@ def test_frozen_model_gives_what_eval_gives_for_other_ids_and_sizes(way, tmp_pat
 
 def test_what_pytorch_has_written_runs_without_gradquorum(tmp_path):
     model = Tables().eval()
-    torch.jit.trace(gqt.freeze(model), EXAMPLE).save(tmp_path / "traced.pt")
+    torchscript.trace(gqt.freeze(model), EXAMPLE).save(tmp_path / "traced.pt")
     torch.export.save(exporting.program_of(gqt.freeze(model), EXAMPLE), tmp_path / "exported.pt2")
     torch.save([INPUTS[0], model(*INPUTS[0])], tmp_path / "case.pt")
     code = """
         import torch
+        from torch.jit._serialization import load
         inputs, expected = torch.load("case.pt")
-        for served in torch.jit.load("traced.pt"), torch.export.load("exported.pt2").module():
+        for served in load("traced.pt"), torch.export.load("exported.pt2").module():
             torch.testing.assert_close(served(*inputs), expected)
     """
     exporting.run_without_gradquorum(code, tmp_path)
@@ -80,7 +82,7 @@ def test_recorded_search_finds_each_id_in_tables_of_any_size():
     table = gqt.KeyedEmbedding(1).eval()
     for number, id_ in enumerate(IDS, 1):
         table.assign(id_, [float(number)])
-        models.assert_same(torch.jit.trace(gqt.freeze(table), IDS[:1])(IDS), table(IDS))
+        models.assert_same(torchscript.trace(gqt.freeze(table), IDS[:1])(IDS), table(IDS))
 
 
 def test_frozen_table_takes_the_ids_that_a_keyed_one_takes():
@@ -199,7 +201,7 @@ def test_t3_exporting_a_keyed_table_names_freeze(way, tmp_path):
 @pytest.mark.filterwarnings("ignore:no signature found")
 def test_p5_trace_reads_the_live_table_for_other_ids_and_is_not_saved(tmp_path):
     model = Tables().eval()
-    traced = torch.jit.trace(model, EXAMPLE)
+    traced = torchscript.trace(model, EXAMPLE)
     model.empty.assign(IDS, torch.randn(20, 3))
     for inputs in INPUTS:
         models.assert_same(traced(*inputs), model(*inputs))
@@ -211,15 +213,15 @@ def test_p5_trace_reads_the_live_table_for_other_ids_and_is_not_saved(tmp_path):
 
 def test_p5_trace_follows_contains_and_refuses_ids_that_it_cannot_follow():
     model = Branching().eval()
-    assert torch.jit.trace(model, torch.tensor([1, 1]))(torch.tensor([7, 2]))[0].tolist() == [[2], [40]]
+    assert torchscript.trace(model, torch.tensor([1, 1]))(torch.tensor([7, 2]))[0].tolist() == [[2], [40]]
     with pytest.raises(gq.InvalidArgumentError, match="ids as a tensor"):
-        torch.jit.trace(lambda ids: model.user([ids[0]]), IDS)
+        torchscript.trace(lambda ids: model.user([ids[0]]), IDS)
 
 
 def test_p5_trace_trains_like_its_model():
     model = models.Model()
     other = copy.deepcopy(model)
-    for one in torch.jit.trace(model, models.BATCHES[0]), other:
+    for one in torchscript.trace(model, models.BATCHES[0]), other:
         models.train(one, gqt.optim.SGD(one.parameters(), 0.1), models.BATCHES)
     torch.testing.assert_close(model.state_dict(), other.state_dict())
 
@@ -228,7 +230,7 @@ def test_p5_trace_of_a_table_in_parameters_reads_other_ids():
     model = nn.Sequential(nn.Embedding(9, 2, sparse=True))
     group, params = gqt.make_parameters(model, gq.optim.SGD())
     with group, params:
-        traced = torch.jit.trace(gqt.make_replica(model, params), torch.tensor([1]))
+        traced = torchscript.trace(gqt.make_replica(model, params), torch.tensor([1]))
         models.assert_same(traced(torch.arange(9)), model[0].weight)
 
 

@@ -2,17 +2,19 @@
 
 A new release of PyTorch may drop any of them. The package still imports then, and only the features that need the name
 raise `ImportError`. Not listed are the names that PyTorch documents in spite of their underscore: `_indices`, `_values`
-and `_nnz` of sparse tensors, and the methods that a module or an optimizer overrides.
+and `_nnz` of sparse tensors, and the methods that a module or an optimizer overrides. All of `torch.jit` counts as
+private, because PyTorch is removing it.
 """
 
 from __future__ import annotations
 
 import ctypes
 import inspect
+import io
 import operator
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from types import FunctionType
 from typing import Any, NoReturn, Protocol, TypeVar
 
@@ -30,16 +32,21 @@ def _missing(name: str, needed_by: str) -> ImportError:
     )
 
 
+def _first(*paths: str) -> Any:
+    """Return the first of these names below `torch` that exists, or None."""
+    for path in paths:
+        with suppress(AttributeError):
+            return operator.attrgetter(path)(torch)
+    return None
+
+
 def _function(path: str, needed_by: str) -> Any:
     """Return a function or class below `torch`. If it is missing, return a function that says so when it is called."""
 
     def refuse(*args: object, **kwargs: object) -> NoReturn:
         raise _missing(f"torch.{path}", needed_by)
 
-    try:
-        return operator.attrgetter(path)(torch)
-    except AttributeError:
-        return refuse
+    return _first(path) or refuse
 
 
 def _attribute(name: str, needed_by: str) -> Callable[[object], Any]:
@@ -138,9 +145,9 @@ def watch_data_assignments(hook: Callable[[Tensor], None]) -> Hook:
 
 
 _EXPORTERS = {
-    "ScriptModule": ("save", "save_to_buffer", "_save_for_mobile", "_save_to_buffer_for_mobile"),
-    "ScriptFunction": ("save", "save_to_buffer"),
-    "Graph": ("_export_onnx",),
+    "_C.ScriptModule": ("save", "save_to_buffer", "_save_for_mobile", "_save_to_buffer_for_mobile"),
+    "_C.ScriptFunction": ("save", "save_to_buffer"),
+    "_C.Graph": ("_export_onnx",),
     "_C.ScriptModuleSerializer": ("serialize",),
     "_C": ("_pickle_save", "_save_jit_module", "_save_jit_module_to_bytes", "_save_parameters"),
     "utils.dlpack": ("to_dlpack",),
@@ -149,7 +156,7 @@ _EXPORTERS = {
 
 def exporters() -> list[tuple[object, str]]:
     """Return the owner and name of each function that takes the memory of tensors in C++, past the dispatcher."""
-    places = [(_function(owner, "sparsify"), name) for owner, names in _EXPORTERS.items() for name in names]
+    places = [(_first(owner), name) for owner, names in _EXPORTERS.items() for name in names]
     return [(owner, name) for owner, name in [*places, (torch, "to_dlpack")] if hasattr(owner, name)]
 
 
@@ -186,7 +193,6 @@ def renew_gradient_hooks(parameter: Tensor) -> None:
 
 
 _num_dispatch_modes = _function("_C._len_torch_dispatch_stack", "sparsify")
-_is_tracing: Callable[[], bool] = getattr(torch._C, "_is_tracing", lambda: torch.jit.is_tracing())  # noqa: SLF001
 _dual_level = _attribute("_current_level", "sparsify")
 
 
@@ -194,6 +200,23 @@ def is_transformed() -> bool:
     """Tell whether something records or changes PyTorch's operations, and so would miss what a kernel of ours does."""
     is_recorded = _is_tracing() or _num_dispatch_modes() > 0
     return bool(is_recorded or are_transforms_active() or _dual_level(torch.autograd.forward_ad) >= 0)
+
+
+_scaler_states = _attribute("_per_optimizer_states", "MicroBatchAccumulator(scaler=)")
+
+
+def has_unscaled(scaler: object) -> bool:
+    """Tell whether this is a `GradScaler` that has unscaled gradients since its last update."""
+    if not isinstance(scaler, torch.GradScaler) or not scaler.is_enabled():
+        return False
+    return any(state["stage"].name == "UNSCALED" for state in _scaler_states(scaler).values())
+
+
+# TorchScript. PyTorch 2.16 has no `script`, `trace` or `load` in `torch.jit`, but TensorBoard and ONNX still trace.
+
+_is_tracing: Callable[[], bool] = _first("_C._is_tracing", "jit.is_tracing") or (lambda: False)
+is_tracing: Callable[[], bool] = _first("jit.is_tracing") or _is_tracing
+"""Tells whether TorchScript's tracer records this code. Dynamo knows the public function, so that one comes first."""
 
 
 @contextmanager
@@ -208,14 +231,29 @@ def untraced() -> Iterator[None]:
         set_state(state)
 
 
-_scaler_states = _attribute("_per_optimizer_states", "MicroBatchAccumulator(scaler=)")
+def is_in_onnx_export() -> bool:
+    """Tell whether the trace that is being recorded is for ONNX."""
+    is_exporting = _first("onnx.is_in_onnx_export")
+    return is_exporting is not None and bool(is_exporting())
 
 
-def has_unscaled(scaler: object) -> bool:
-    """Tell whether this is a `GradScaler` that has unscaled gradients since its last update."""
-    if not isinstance(scaler, torch.GradScaler) or not scaler.is_enabled():
-        return False
-    return any(state["stage"].name == "UNSCALED" for state in _scaler_states(scaler).values())
+def _script_class(name: str) -> Any:
+    """Return a class for `isinstance`. If it is missing, nothing is an instance."""
+    return _first(f"jit.{name}", f"jit._script.{name}") or ()
+
+
+SCRIPT_MODULE: type[nn.Module] = _script_class("ScriptModule")
+"""The class of scripted and of traced modules."""
+SCRIPTED_MODULE: type[Any] = _script_class("RecursiveScriptModule")
+"""The class of scripted modules."""
+SCRIPT_FUNCTION: type[Any] = _script_class("ScriptFunction")
+"""The class of scripted and of traced functions."""
+
+
+def load_script(content: bytes) -> object:
+    """Return the function or module of TorchScript whose `save_to_buffer` has given this content."""
+    load = _first("jit.load") or _function("jit._serialization.load", "TorchScript in a pool")
+    return load(io.BytesIO(content))
 
 
 # torch.compile
@@ -258,7 +296,7 @@ def make_compiler(backend: object, fullgraph: bool, dynamic: bool | None) -> obj
 def compilers() -> list[tuple[object, str]]:
     """Return the owner and name of the functions with which TorchScript, Dynamo and an export begin."""
     places = [(_function("_dynamo.output_graph.OutputGraph", "enable"), "__init__")]
-    if hasattr(script := _function("jit._recursive", "enable"), "create_script_module"):
+    if hasattr(script := _first("jit._recursive"), "create_script_module"):
         places.append((script, "create_script_module"))
     return places
 

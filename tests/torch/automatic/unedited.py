@@ -15,6 +15,8 @@ from torch import distributed, nn
 from torch.nn.utils import parametrize, prune
 from torch.optim import swa_utils
 
+from tests.torch import torchscript
+
 ROWS, DIM = 512, 8
 IDS = torch.arange(40)
 PROGRAMS = {}
@@ -115,8 +117,8 @@ CONVERSIONS = {
     "strict_export": functools.partial(exported, strict=True),
     "onnx": functools.partial(as_onnx, dynamo=True),
     "traced_onnx": functools.partial(as_onnx, dynamo=False),
-    "saved_script": lambda model: reloaded(torch.jit.script(model), torch.jit.save, torch.jit.load),
-    "frozen_trace": lambda model: torch.jit.freeze(torch.jit.trace(model.eval(), IDS)),
+    "saved_script": lambda model: reloaded(torchscript.script(model), torchscript.save, torchscript.load),
+    "frozen_trace": lambda model: torchscript.freeze(torchscript.trace(model.eval(), IDS)),
     "make_fx": functools.partial(recorded, mode="real"),
     "fake_make_fx": functools.partial(recorded, mode="fake"),
     "deepcopy": copy.deepcopy,
@@ -196,8 +198,8 @@ def swapped(model):
 
 WRAPPERS = {
     "compile": lambda model: torch.compile(model, fullgraph=True, backend="aot_eager"),
-    "script": torch.jit.script,
-    "trace": lambda model: torch.jit.trace(model, IDS),
+    "script": torchscript.script,
+    "trace": lambda model: torchscript.trace(model, IDS),
     "fx": torch.fx.symbolic_trace,
     "exported_module": lambda model: torch.export.export(model, (IDS[:5],)).module(),
     "ddp": in_ddp,
@@ -430,7 +432,7 @@ def hook_on_accumulator(run):
 def hook_on_accumulator_across_scripting(run):
     run.train()
     _, calls = hook_on_accumulator(run)
-    torch.jit.script(nn.Tanh())
+    torchscript.script(nn.Tanh())
     return run.train(), calls
 
 
@@ -558,15 +560,15 @@ for name, use in USES_OF_GRAPH.items():
 def graph_kept_across_scripting(run):
     run.train()
     loss = run.loss() + run.table.weight.square().sum()
-    torch.jit.script(nn.Tanh())
+    torchscript.script(nn.Tanh())
     return torch.autograd.grad(loss, [*run.model.parameters()]), run.train()
 
 
 @program
 def trace_kept_across_scripting(run):
     run.train()
-    run.model = torch.jit.trace(run.model, IDS)
-    torch.jit.script(nn.Tanh())
+    run.model = torchscript.trace(run.model, IDS)
+    torchscript.script(nn.Tanh())
     run.train()
     run.optimizer = adam(run.model.parameters())
     run.train()

@@ -16,6 +16,7 @@ import pytest
 import gradquorum as gq
 
 torch = pytest.importorskip("torch")
+torchscript = pytest.importorskip("tests.torch.torchscript")
 is_waiting = pytest.importorskip("tests.torch.weights.programs").is_waiting
 _compat = pytest.importorskip("gradquorum.torch._compat")
 nn, gqt = torch.nn, gq.torch
@@ -372,8 +373,8 @@ TOOLS = {
     "compile": lambda model: torch.compile(model, backend="aot_eager"),
     "inductor": pytest.param(torch.compile, marks=pytest.mark.soak),
     "export": lambda model: torch.export.export(model, (IDS,), strict=False).module(),
-    "script": torch.jit.script,
-    "trace": lambda model: torch.jit.trace(model, IDS),
+    "script": torchscript.script,
+    "trace": lambda model: torchscript.trace(model, IDS),
     "fx": torch.fx.symbolic_trace,
     "DistributedDataParallel": nn.parallel.DistributedDataParallel,
     "bucket views": lambda model: nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True),

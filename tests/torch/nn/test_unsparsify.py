@@ -7,6 +7,7 @@ import pytest
 import gradquorum as gq
 
 torch = pytest.importorskip("torch")
+torchscript = pytest.importorskip("tests.torch.torchscript")
 support = pytest.importorskip("tests.torch.nn.test_sparsify")
 IDS, is_waiting, train, trained = support.IDS, support.is_waiting, support.train, support.trained
 nn, gqt = torch.nn, gq.torch
@@ -89,12 +90,12 @@ def test_open_pool_follows():
 
 def through_file(module, path):
     module.save(path)
-    return torch.jit.load(path)
+    return torchscript.load(path)
 
 
 def through_mobile(module, path):
     module._save_for_lite_interpreter(path)
-    return torch.jit.load(path)
+    return torchscript.load(path)
 
 
 def through_flatbuffer(module, path):
@@ -116,7 +117,7 @@ def through_archive(program, path):
 
 
 def script(table):
-    return torch.jit.script(table)
+    return torchscript.script(table)
 
 
 def itself(table):
@@ -125,11 +126,11 @@ def itself(table):
 
 SAVERS = {
     "script": (script, through_file),
-    "trace": (lambda table: torch.jit.trace(table, IDS), through_file),
-    "buffer": (script, lambda module, _: torch.jit.load(io.BytesIO(module.save_to_buffer()))),
+    "trace": (lambda table: torchscript.trace(table, IDS), through_file),
+    "buffer": (script, lambda module, _: torchscript.load(io.BytesIO(module.save_to_buffer()))),
     "mobile": (script, through_mobile),
     "flatbuffer": (script, through_flatbuffer),
-    "frozen": (script, lambda module, path: through_file(torch.jit.freeze(module.eval()), path)),
+    "frozen": (script, lambda module, path: through_file(torchscript.freeze(module.eval()), path)),
     "packaged script": (script, through_package),
     "package": (itself, through_package),
     "export": (lambda table: torch.export.export(table, (IDS,), strict=False), through_archive),

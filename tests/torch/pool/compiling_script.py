@@ -4,6 +4,7 @@ import sys
 
 import torch
 from torch import nn
+from torch.jit._script import script
 
 import gradquorum as gq
 
@@ -32,7 +33,7 @@ def target(rows):
     return rows.mean()
 
 
-@torch.jit.script
+@script
 def scripted(rows):
     return rows * rows
 

@@ -12,6 +12,7 @@ import gradquorum as gq
 from tests.support import TIMEOUT
 
 torch = pytest.importorskip("torch")
+torchscript = pytest.importorskip("tests.torch.torchscript")
 gqt = pytest.importorskip("gradquorum.torch")
 nn, tensor = torch.nn, torch.tensor
 
@@ -283,12 +284,12 @@ def test_embedding_with_more_than_rows_is_refused_or_kept_whole(start):
 PARTS = {
     "make the view where it is used": lambda model: model.emb.weight.data[:1],
     "copy.deepcopy can copy": lambda model: threading.Lock(),
-    "TorchScript": lambda model: torch.jit.script(nn.Linear(1, 1)),
+    "TorchScript": lambda model: torchscript.script(nn.Linear(1, 1)),
 }
 
 
 @pytest.mark.parametrize("message", PARTS)
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:`torch.jit.script`:FutureWarning")
 def test_part_that_cannot_be_copied_is_refused(start, message):
     model = Model()
     model.part = PARTS[message](model)

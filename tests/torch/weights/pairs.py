@@ -16,6 +16,7 @@ from torch import nn
 
 import gradquorum as gq
 import gradquorum.torch as gqt
+from tests.torch import torchscript
 from tests.torch.weights.programs import DIM, ROWS, is_waiting
 
 ALL_IDS = torch.arange(ROWS)
@@ -283,7 +284,7 @@ def unsparsify(program):
 
 
 def save_script(program):
-    _save_torchscript(program, torch.jit.script)
+    _save_torchscript(program, torchscript.script)
 
 
 def save_trace(program):
@@ -291,7 +292,7 @@ def save_trace(program):
 
 
 def _trace(model):
-    return torch.jit.trace(model, ALL_IDS[:2], check_trace=False)
+    return torchscript.trace(model, ALL_IDS[:2], check_trace=False)
 
 
 def _save_torchscript(program, convert):
@@ -301,7 +302,7 @@ def _save_torchscript(program, convert):
         module = convert(program.ours.model)
         program.train(program.random.choice([0, 3]))  # The module shares the model's parameters.
     module.save(program.folder / "script.pt")
-    program.check_serves(torch.jit.load(program.folder / "script.pt"))
+    program.check_serves(torchscript.load(program.folder / "script.pt"))
 
 
 def open_pool(program):

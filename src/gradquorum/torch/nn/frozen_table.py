@@ -16,6 +16,7 @@ from torch.nn import functional
 from gradquorum.core.errors import InvalidArgumentError, InvalidDTypeError
 from gradquorum.core.inputs.arrays import as_index_vector
 from gradquorum.tables.keyed import KeyedRows
+from gradquorum.torch import _compat
 from gradquorum.torch.weights.lookups import check_bounds, flatten_jagged
 
 # The first two rows are zeros. Their id is the least of all, so a search always ends at or after them.
@@ -147,7 +148,7 @@ class FrozenTable(nn.Module):
 
 
 def _is_recording() -> bool:
-    return torch.compiler.is_compiling() or bool(torch.jit.is_tracing())
+    return torch.compiler.is_compiling() or _compat.is_tracing()
 
 
 def _as_integers(given: object) -> Tensor:

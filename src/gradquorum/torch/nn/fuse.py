@@ -73,7 +73,7 @@ def _arguments(input: Any, offsets: Any = None, per_sample_weights: Any = None) 
 
 def _is_plain_call(module: Any, args: Any, kwargs: Any) -> bool:
     """Tell whether PyTorch's own forward pass is run, on numbers in this machine's memory."""
-    if torch.compiler.is_compiling() or torch.jit.is_tracing() or _compat.are_transforms_active():
+    if torch.compiler.is_compiling() or _compat.is_tracing() or _compat.are_transforms_active():
         return False
     return getattr(module.forward, "__func__", None) is torch.nn.EmbeddingBag.forward and all(
         one is None or (type(one) is torch.Tensor and one.is_cpu and not one.is_nested)

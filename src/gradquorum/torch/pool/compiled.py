@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import io
 import operator
 from types import FunctionType
 from typing import Any
 
-import torch
 from torch import nn
 
 from gradquorum.torch import _compat
@@ -23,11 +21,6 @@ def reduce_compiled(thing: object) -> Any:
         make, arguments, state, *rest = tuple(thing.__reduce_ex__(5))
         if isinstance(state, dict):
             return make, arguments, {**state, _compat.COMPILED_CALL: call}, *rest
-    if isinstance(thing, torch.jit.ScriptFunction):
-        return load_script, (thing.save_to_buffer({}),)
+    if isinstance(thing, _compat.SCRIPT_FUNCTION):
+        return _compat.load_script, (thing.save_to_buffer({}),)
     return NotImplemented
-
-
-def load_script(content: bytes) -> object:
-    """Return a function or module of TorchScript."""
-    return torch.jit.load(io.BytesIO(content))

@@ -33,7 +33,7 @@ def copy_with(model: Any, weights: Mapping[str, MemberWeight]) -> Any:
     memo: dict[int, Any] = {id(named[name]): weight for name, weight in weights.items()}
     tables = []
     for path, module in model.named_modules():
-        if isinstance(module, torch.jit.ScriptModule) and any(id(one) in memo for one in module.parameters()):
+        if isinstance(module, _compat.SCRIPT_MODULE) and any(id(one) in memo for one in module.parameters()):
             raise InvalidArgumentError(
                 f"{path or 'model'}: expected a module in Python, got one in TorchScript, whose parameters cannot be "
                 "replaced; give the module that it was made from"

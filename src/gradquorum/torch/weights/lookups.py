@@ -12,6 +12,7 @@ from torch.nn.functional import embedding_bag
 from gradquorum.core.engine.records import IdGroups
 from gradquorum.core.errors import InvalidArgumentError
 from gradquorum.core.inputs.arrays import as_index_vector
+from gradquorum.torch import _compat
 from gradquorum.torch.bags import Bags, sum_bags
 from gradquorum.torch.weights.table import AbstractTableWeight
 from gradquorum.torch.weights.tracing import record
@@ -19,14 +20,14 @@ from gradquorum.torch.weights.tracing import record
 
 def contains(weight: AbstractTableWeight, ids: object) -> torch.Tensor:
     """Tell for each id whether it has a row."""
-    if torch.jit.is_tracing():
+    if _compat.is_tracing():
         return record(contains, weight, ids)
     return torch.from_numpy(weight.contains(weight.check_ids(ids))).to(weight.device)
 
 
 def embed(weight: AbstractTableWeight, input: Any, padding_idx: int | None, is_training: bool = True) -> Any:
     """Do what `Embedding` does."""
-    if torch.jit.is_tracing():
+    if _compat.is_tracing():
         return record(embed, weight, input, padding_idx, is_training)
     if _is_jagged(input):
         values = embed(weight, input.values(), padding_idx, is_training)
@@ -48,7 +49,7 @@ def embed_bags(
     is_training: bool = True,
 ) -> Any:
     """Do what `EmbeddingBag` does."""
-    if torch.jit.is_tracing():
+    if _compat.is_tracing():
         return record(embed_bags, weight, input, offsets, factors, mode, include_last_offset, padding_idx, is_training)
     if _is_jagged(input):
         input, offsets, factors = flatten_jagged(weight.member, input, offsets, factors)

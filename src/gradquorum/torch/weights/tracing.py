@@ -19,7 +19,7 @@ from gradquorum.torch.weights.table import AbstractTableWeight
 
 def record(lookup: Callable[..., Tensor], weight: AbstractTableWeight, ids: object, *options: object) -> Tensor:
     """Return `lookup(weight, ids, *options)`, and make the trace repeat that call whenever it is run."""
-    if torch.onnx.is_in_onnx_export():
+    if _compat.is_in_onnx_export():
         FreezeTheModelToSaveThisLookup.symbolic()
     if not isinstance(ids, Tensor):
         raise InvalidArgumentError(
