@@ -31,7 +31,8 @@ ALL := .venv-all
 SANITIZED := .venv-sanitize
 NEWEST := .venv-newest
 OLDEST := .venv-oldest
-VENVS := $(MAIN) $(ALL) $(SANITIZED) $(NEWEST) $(OLDEST)
+LATEST := .venv-latest
+VENVS := $(MAIN) $(ALL) $(SANITIZED) $(NEWEST) $(OLDEST) $(LATEST)
 
 NATIVE_INPUTS := pyproject.toml CMakeLists.txt cpp/probe.cpp src/gradquorum/_version.py \
                  $(shell find cpp/include cpp/bind -type f 2>/dev/null) $(wildcard cpp/include/* cpp/bind)
@@ -117,6 +118,19 @@ $(OLDEST_PYTHON):
 	@command -v micromamba >/dev/null || { echo "make: the oldest PyTorch comes from conda-forge; install micromamba" >&2; exit 1; }
 	$(CONDA_CREATE) python=$$($(PYTHON) -c 'import sysconfig; print(sysconfig.get_python_version())') \
 	  "pytorch==$(call oldest,torch)[build=cpu_generic*]"
+
+# The newest frameworks soon drop an old Python. Unlike that of $(NEWEST), this build is optimized, as a user's is.
+$(LATEST)/.interpreter: override PYTHON := $(or $(NEWEST_PYTHON),$(CONDA_PYTHON))
+$(LATEST)/.interpreter: $(if $(NEWEST_PYTHON),,$(CONDA_PYTHON))
+
+$(LATEST)/.package: %/.package: %/.interpreter $(NATIVE_INPUTS)
+	@echo "make: installing gradquorum into $(@D)"
+	@$(call INSTALL_PACKAGE)
+
+# Each run asks the index again, and upgrades to what a new environment would get.
+$(LATEST)/.frameworks: $(LATEST)/.package FORCE
+	@echo "make: installing the newest frameworks into $(@D)"
+	@$(PIP_INSTALL) --upgrade --upgrade-strategy eager --group test --group latest
 
 # The group `models` is installed without the group `torch` that it includes.
 $(OLDEST)/.frameworks: $(OLDEST)/.group-test
@@ -219,10 +233,19 @@ test-oldest: $(OLDEST)/.frameworks ## the tests of PyTorch on the oldest PyTorch
 	RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=0 $(OLDEST)/bin/python $(PYTEST) --tier ci -rfEs $(OLDEST_TESTS) $(PYTEST_ARGS)
 	@echo "make test-oldest: everything passed."
 
+.PHONY: test-latest
+test-latest: export OMP_WAIT_POLICY := passive
+test-latest: $(LATEST)/.frameworks ## the tests of PyTorch, JAX, TensorFlow and Ray on their newest releases (needs micromamba)
+	@$(LATEST)/bin/python -m tests.latest
+	$(call check_engine,$(LATEST)/bin/python)
+	$(LATEST)/bin/python $(PYTEST) --tier ci --require-all $(FRAMEWORK_TESTS) $(PYTEST_ARGS)
+	$(LATEST)/bin/python $(PYTEST) --tier ci --require-all $(RAY_TESTS) $(PYTEST_ARGS)
+	@echo "make test-latest: everything passed."
+
 test-all: test test-slow test-frameworks test-ray guard ## test, test-slow, test-frameworks, test-ray and guard
 	@echo "make test-all: everything passed."
 
-soak: soak-plain soak-frameworks soak-ray soak-released soak-sanitize soak-systems test-oldest guard ## the next six, test-oldest and guard; before a release
+soak: soak-plain soak-frameworks soak-ray soak-released soak-sanitize soak-systems test-oldest test-latest guard ## the next six, test-oldest, test-latest and guard; before a release
 	@echo "make soak: everything passed."
 
 # $(1): the tests to run in the soak tier.
