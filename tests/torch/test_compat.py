@@ -35,6 +35,42 @@ def test_optimizers_work_without_the_private_names_and_other_features_name_what_
     assert done.returncode == 0, done.stderr
 
 
+WITHOUT_TORCHSCRIPT = """
+import pytest, torch, torch._dynamo
+
+with pytest.MonkeyPatch.context() as patch:
+    for name in list(vars(torch.jit)):
+        if not name.startswith("__") and name != "is_scripting":  # `torch.compiler.is_compiling` calls that one.
+            patch.delattr(torch.jit, name)
+    for name in "ScriptModule", "ScriptFunction", "ScriptModuleSerializer", "Graph":
+        patch.delattr(torch._C, name)
+    from gradquorum.torch import KeyedEmbedding, _compat, freeze, fuse
+    from gradquorum.torch.pool.compiled import reduce_compiled
+
+    table, ids = KeyedEmbedding(1), torch.tensor([[7]])
+    table.assign(7, [2.0])
+    assert table(ids).item() == freeze(table)(ids).item() == 2
+    assert fuse(torch.nn.EmbeddingBag.from_pretrained(torch.ones(8, 1)))(ids).item() == 1
+    assert reduce_compiled(object()) is NotImplemented
+    assert _compat.exporters() and _compat.compilers()
+    with pytest.raises(ImportError, match="TorchScript in a pool: expected a PyTorch that has torch.jit"):
+        _compat.load_script(b"")
+"""
+
+
+@pytest.mark.slow
+def test_lookups_work_without_torchscript():
+    done = subprocess.run([sys.executable, "-c", WITHOUT_TORCHSCRIPT], capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
+
+
+def test_new_options_of_the_backward_pass_reach_pytorch():
+    from gradquorum.torch.weights.swapping import run_with_predecessors
+
+    options = run_with_predecessors(lambda *_, **given: given, (), (), False, False, accumulate_grad=True, new=7)
+    assert options == {"allow_unreachable": False, "accumulate_grad": True, "new": 7}
+
+
 @pytest.mark.parametrize("old", [name for name in MOVED if name.startswith("torch.")])
 def test_module_that_has_moved_imports_by_its_old_path(old):
     alias, successor = (importlib.import_module(f"gradquorum.{name}") for name in (old, MOVED[old][-1]))

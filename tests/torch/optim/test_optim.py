@@ -124,6 +124,7 @@ def run_program(seed, name, kinds):
 
 @pytest.mark.parametrize("order", ["ours", "theirs then ours", "ours then theirs"])
 @pytest.mark.parametrize("name", NAMES)
+@pytest.mark.filterwarnings("ignore:Validating sparse tensor")  # `torch.load` says so of SGD's sparse momentum.
 def test_random_programs_end_as_with_pytorch(name, order):
     kinds = {"ours": getattr(optim, name), "theirs": theirs(name)}
     for seed in range(12):
