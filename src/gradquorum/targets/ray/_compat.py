@@ -15,9 +15,16 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from gradquorum.core.system.locks import guarded
+
 _logger = logging.getLogger("gradquorum")
 _warned: set[str] = set()
 _UNSAFE_SHUTDOWN = "ray.shutdown may end the process while calls are pending"
+_LOCKS_OF_A_CALL = (
+    "ray.runtime_context._runtime_context_lock",
+    "ray._private.worker.global_worker.lock",
+    "ray._private.worker.global_worker.function_actor_manager.lock",
+)
 
 
 def _missing(name: str, needed_by: str) -> ImportError:
@@ -88,6 +95,17 @@ def held_unpickling_lock() -> Any:
     if hasattr(lock, "_is_owned") and lock._is_owned():
         return lock
     return None
+
+
+def guard_locks() -> None:
+    """Keep Ctrl-C from leaking the locks that Ray takes in each of our calls, as it can from Python 3.14 on."""
+    if sys.version_info < (3, 14):
+        return
+    for path in _LOCKS_OF_A_CALL:
+        lock = _optional(path, "Ctrl-C may block later calls")
+        if lock is not None:
+            owner, _, name = path.rpartition(".")
+            setattr(pkgutil.resolve_name(owner), name, guarded(lock))
 
 
 def wrap_disconnect(wrapper: Callable[[Callable[[], None]], None]) -> None:
