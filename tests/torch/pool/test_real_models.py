@@ -10,6 +10,7 @@ import gradquorum as gq
 from tests.support import TIMEOUT
 
 torch = pytest.importorskip("torch")
+from tests.torch.pool import geometric  # noqa: E402
 from tests.torch.pool.plain_loop import PlainLoop  # noqa: E402
 
 pytestmark = [
@@ -29,7 +30,7 @@ def libraries(tmp_path_factory, by_value):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYSTOW_HOME", home := str(tmp_path_factory.mktemp("pystow")))
         with warnings.catch_warnings(action="ignore"):
-            pytest.importorskip("pykeen.models"), pytest.importorskip("torch_geometric")
+            pytest.importorskip("pykeen.models")
         torch.set_default_dtype(torch.float64)
         yield {"PYSTOW_HOME": home}
         torch.set_default_dtype(torch.float32)
@@ -91,39 +92,37 @@ def of_encoder(model, encode=lambda model: model(FEATURES, EDGES), plain=PlainLo
 
 
 def gcn():
-    from torch_geometric.nn import GCN
-
-    return of_encoder(GCN(5, 8, 2, cached=True, dropout=0.3, norm="batch_norm"))
+    layers = geometric.layers()
+    return of_encoder(layers.GCN(5, 8, 2, cached=True, dropout=0.3, norm="batch_norm"))
 
 
 def sequential():
-    from torch_geometric.nn import SAGEConv, Sequential
-
-    return of_encoder(Sequential("x, edges", [(SAGEConv(5, 8), "x, edges -> x"), torch.nn.Tanh()]), plain=Accumulation)
+    layers = geometric.layers()
+    model = layers.Sequential("x, edges", [(layers.SAGEConv(5, 8), "x, edges -> x"), torch.nn.Tanh()])
+    return of_encoder(model, plain=Accumulation)
 
 
 def heterogeneous():
-    from torch_geometric.nn import GraphSAGE, to_hetero
-
+    layers = geometric.layers()
     nodes, edges = dict.fromkeys("ab", FEATURES), {("a", "to", "b"): EDGES, ("b", "to", "a"): EDGES.flip(0)}
-    model = to_hetero(GraphSAGE(5, 8, 2), (list(nodes), list(edges)))
+    model = layers.to_hetero(layers.GraphSAGE(5, 8, 2), (list(nodes), list(edges)))
     return of_encoder(model, lambda model: model(nodes, edges)["a"], Accumulation)
 
 
 def light_gcn():
-    from torch_geometric.nn import LightGCN
+    layers = geometric.layers()
 
     def loss_of(model, triples):
         edges = triples[:, ::2].T
         return model.recommendation_loss(model(EDGES, edges), model(EDGES, (edges * 3) % NUM_NODES), edges.unique())
 
-    return case(LightGCN(NUM_NODES, 8, 2), loss_of, lambda model: model(EDGES, HELD_OUT[:, ::2].T), plain=Accumulation)
+    model = layers.LightGCN(NUM_NODES, 8, 2)
+    return case(model, loss_of, lambda model: model(EDGES, HELD_OUT[:, ::2].T), plain=Accumulation)
 
 
 def sparse_complex():
-    from torch_geometric.nn import ComplEx
-
-    model = ComplEx(NUM_NODES, NUM_RELATIONS, 8, sparse=True)
+    layers = geometric.layers()
+    model = layers.ComplEx(NUM_NODES, NUM_RELATIONS, 8, sparse=True)
     return case(model, lambda model, triples: model.loss(*triples.T), lambda model: model(*HELD_OUT.T))
 
 

@@ -41,7 +41,7 @@ def test_program_on_the_page_trains_and_resumes(ray_cluster, ray_pool, tmp_path,
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_model_of_pytorch_geometric_trains_as_in_one_process(ray_cluster):
-    models = pytest.importorskip("torch_geometric.nn")
+    models = pytest.importorskip("tests.torch.pool.geometric").layers()
     triples = list(
         torch.randint(5, (7, 3, 16), generator=torch.Generator().manual_seed(0)) * torch.tensor([[6], [1], [5]])
     )
