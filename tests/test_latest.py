@@ -43,5 +43,6 @@ def test_group_has_the_packages_of_the_pinned_groups_without_a_version():
         return {Requirement(one).name for group in chosen for one in groups[group] if isinstance(one, str)}
 
     pinned = names("torch", "ray", "frameworks", "tutorial", "models")
-    assert pinned - names("latest", "test") == {"jaxlib", "tensorflow-cpu"}  # jax and tensorflow stand for them.
+    # jax and tensorflow stand for the first two. The third cannot be imported on the newest PyTorch.
+    assert pinned - names("latest", "test") == {"jaxlib", "tensorflow-cpu", "torch_geometric"}
     assert not any(Requirement(one).specifier for one in groups["latest"])
