@@ -20,6 +20,7 @@ torchscript = pytest.importorskip("tests.torch.torchscript")
 is_waiting = pytest.importorskip("tests.torch.weights.programs").is_waiting
 _compat = pytest.importorskip("gradquorum.torch._compat")
 nn, gqt = torch.nn, gq.torch
+clear_type_cache = sys._clear_internal_caches if sys.version_info >= (3, 13) else sys._clear_type_cache
 
 IDS = torch.arange(6)
 
@@ -277,7 +278,7 @@ def test_memory_is_at_most_8_bytes_a_row_and_does_not_grow():
         for _ in range(2):
             train(model, optimizer, 150)
             gc.collect()  # It also empties the interpreter's lists of free tuples.
-            sys._clear_type_cache()  # It keeps some thousand names that PyTorch has looked up.
+            clear_type_cache()  # It keeps some thousand names that PyTorch has looked up.
             sizes.append(tracemalloc.get_traced_memory()[0])
     finally:
         tracemalloc.stop()
