@@ -78,6 +78,8 @@ def pytest_configure(config):
     os.environ["RAY_worker_niceness"] = "0"  # noqa: SIM112
     # The threads of OpenBLAS would spin in each new process that imports NumPy.
     os.environ["OPENBLAS_THREAD_TIMEOUT"] = "4"
+    # On Python 3.14, our `gc.freeze` hides from Hypothesis what holds its own random generator.
+    config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed an object")
     # A shell starts background jobs with SIGINT ignored; then neither we nor what we start would see Ctrl-C.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
