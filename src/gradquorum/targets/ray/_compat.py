@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import operator
 import pkgutil
 import sys
 import threading
@@ -21,9 +22,9 @@ _logger = logging.getLogger("gradquorum")
 _warned: set[str] = set()
 _UNSAFE_SHUTDOWN = "ray.shutdown may end the process while calls are pending"
 _LOCKS_OF_A_CALL = (
-    "ray.runtime_context._runtime_context_lock",
-    "ray._private.worker.global_worker.lock",
-    "ray._private.worker.global_worker.function_actor_manager.lock",
+    "runtime_context._runtime_context_lock",
+    "_private.worker.global_worker.lock",
+    "_private.worker.global_worker.function_actor_manager.lock",
 )
 
 
@@ -102,10 +103,12 @@ def guard_locks() -> None:
     if sys.version_info < (3, 14):
         return
     for path in _LOCKS_OF_A_CALL:
-        lock = _optional(path, "Ctrl-C may block later calls")
-        if lock is not None:
-            owner, _, name = path.rpartition(".")
-            setattr(pkgutil.resolve_name(owner), name, guarded(lock))
+        owner_path, _, name = path.rpartition(".")
+        try:  # Nothing is imported here, because Ctrl-C can leak the lock of imports, too.
+            owner = operator.attrgetter(owner_path)(sys.modules["ray"])
+            setattr(owner, name, guarded(getattr(owner, name)))
+        except AttributeError:
+            _optional(f"ray:{path}", "Ctrl-C may block later calls")
 
 
 def wrap_disconnect(wrapper: Callable[[Callable[[], None]], None]) -> None:
