@@ -30,6 +30,7 @@ with pytest.raises(ImportError, match="keyed tables.*DisableTorchFunctionSubclas
 """
 
 
+@pytest.mark.linux
 def test_optimizers_work_without_the_private_names_and_other_features_name_what_is_missing():
     done = subprocess.run([sys.executable, "-c", WITHOUT_NAMES], capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr
@@ -54,10 +55,11 @@ with pytest.MonkeyPatch.context() as patch:
     assert reduce_compiled(object()) is NotImplemented
     assert _compat.exporters() and _compat.compilers()
     with pytest.raises(ImportError, match="TorchScript in a pool: expected a PyTorch that has torch.jit"):
-        _compat.load_script(b"")
+        _compat.script_loader()(None)
 """
 
 
+@pytest.mark.linux
 @pytest.mark.slow
 def test_lookups_work_without_torchscript():
     done = subprocess.run([sys.executable, "-c", WITHOUT_TORCHSCRIPT], capture_output=True, text=True, timeout=120)

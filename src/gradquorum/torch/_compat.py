@@ -10,13 +10,12 @@ from __future__ import annotations
 
 import ctypes
 import inspect
-import io
 import operator
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from types import FunctionType
-from typing import Any, NoReturn, Protocol, TypeVar
+from typing import IO, Any, NoReturn, Protocol, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -250,10 +249,11 @@ SCRIPT_FUNCTION: type[Any] = _script_class("ScriptFunction")
 """The class of scripted and of traced functions."""
 
 
-def load_script(content: bytes) -> object:
-    """Return the function or module of TorchScript whose `save_to_buffer` has given this content."""
+def script_loader() -> Callable[[IO[bytes]], object]:
+    """Return the function that reads a saved function or module of TorchScript."""
+    load: Callable[[IO[bytes]], object]
     load = _first("jit.load") or _function("jit._serialization.load", "TorchScript in a pool")
-    return load(io.BytesIO(content))
+    return load
 
 
 # torch.compile

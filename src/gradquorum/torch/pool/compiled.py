@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import operator
 from types import FunctionType
 from typing import Any
@@ -22,5 +23,11 @@ def reduce_compiled(thing: object) -> Any:
         if isinstance(state, dict):
             return make, arguments, {**state, _compat.COMPILED_CALL: call}, *rest
     if isinstance(thing, _compat.SCRIPT_FUNCTION):
-        return _compat.load_script, (thing.save_to_buffer({}),)
+        return load_script, (thing.save_to_buffer({}),)
     return NotImplemented
+
+
+def load_script(content: bytes) -> object:
+    """Return a function or module of TorchScript."""
+    load = _compat.script_loader()
+    return load(io.BytesIO(content))

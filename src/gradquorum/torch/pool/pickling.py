@@ -12,7 +12,7 @@ from torch.nn.utils.parametrize import is_parametrized
 
 from gradquorum.torch import _compat
 from gradquorum.torch.pool.captures import ForeignTensorError
-from gradquorum.torch.pool.compiled import reduce_compiled
+from gradquorum.torch.pool.compiled import load_script, reduce_compiled
 from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 _NUMPY_DTYPES = frozenset({torch.float32, torch.float64, torch.int64, torch.int32, torch.uint8, torch.bool})
@@ -110,7 +110,7 @@ def as_variable(thing: object) -> Any:
     if type(thing) is torch.nn.Parameter:  # A teacher may have some. A worker refuses a loss that trains one.
         return reduce_parameter(thing)
     if isinstance(thing, _compat.SCRIPTED_MODULE):
-        return _compat.load_script, (thing.save_to_buffer(),)
+        return load_script, (thing.save_to_buffer(),)
     if isinstance(thing, torch.Tensor):
         return as_input(thing)
     return as_state(thing)
