@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 from gradquorum.cli.output import drop_output
 from gradquorum.core.errors import UnsupportedSystemError
+from gradquorum.core.system.files import is_broken_pipe
 from gradquorum.launcher.command import run
 
 __all__ = ["main"]
@@ -41,10 +42,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:
         print("gradquorum: interrupted", file=sys.stderr)
         return _INTERRUPTED
-    except BrokenPipeError:
-        drop_output()
-        return 1
     except Exception as error:
+        if is_broken_pipe(error):
+            drop_output()
+            return 1
         line = explain_shortage(error)
         if line is None:
             raise

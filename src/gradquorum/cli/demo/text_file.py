@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import importlib
+import os
 import re
 from pathlib import Path
 from typing import NamedTuple
@@ -92,7 +93,8 @@ def _read_bytes(path: Path) -> bytes:
             except Exception as error:  # each module has error classes of its own
                 raise TextError(f"{path} is compressed, but damaged ({error}); get a whole copy") from None
     except OSError as error:
-        raise TextError(f"cannot read {path}: {error.strerror}") from None
+        reason = "Is a directory" if os.path.isdir(path) else error.strerror  # Windows blames the permissions.
+        raise TextError(f"cannot read {path}: {reason}") from None
 
 
 def _refuse_wide_or_binary(path: Path, sample: bytes) -> None:

@@ -79,7 +79,11 @@ class _NativeReducer:
         flags = values.flags
         if not flags.c_contiguous or not flags.aligned:
             values = np.array(values, order="C")
-        return values.view(np.uint16) if self._as_bits else values
+        if self._as_bits:
+            return values.view(np.uint16)
+        if values.dtype is not self._dtype:  # On Windows and Apple's chips, longdouble equals float64 but for its code.
+            return values.view(self._dtype)
+        return values
 
     def compact(self, blocks: Sequence[Block]) -> Block:
         block: Block = self._native.compact(blocks)

@@ -84,3 +84,10 @@ def sync_folder(folder: str | os.PathLike[str]) -> None:
     except OSError as error:
         if error.errno not in _CANNOT_SYNC:
             raise
+
+
+def is_broken_pipe(error: BaseException) -> bool:
+    """Tell whether a write has failed because nobody reads the pipe. Windows reports an invalid argument for that."""
+    if is_windows() and isinstance(error, OSError) and error.errno == errno.EINVAL:
+        return error.filename is None
+    return isinstance(error, BrokenPipeError)
