@@ -39,6 +39,7 @@ def test_a_missing_framework_is_named(name, words):
     assert re.fullmatch(expected, output_of(code))
 
 
+@pytest.mark.posix(reason="Windows refuses Ray before it is imported")
 @pytest.mark.slow
 def test_a_missing_ray_is_named_and_no_thread_dies_of_it():
     code = (

@@ -50,6 +50,8 @@ def test_public_name_unpickles_by_its_public_path_and_its_annotations_resolve(na
     [pytest.param(name, marks=[pytest.mark.frameworks] if needs else []) for name, needs in surface.MODULES.items()],
 )
 def test_source_of_every_public_class_and_function_is_found(module):
+    if framework := surface.MODULES[module]:
+        pytest.importorskip(framework)
     for thing in surface.public_objects(module).values():
         if inspect.isclass(thing) or inspect.isfunction(thing):
             assert re.search(rf"^(class|def) {thing.__qualname__}\b", inspect.getsource(thing), re.MULTILINE)

@@ -15,7 +15,11 @@ QUICK = ["--ids", "100", "--dim", "8", "--table", "1000", "--seconds", "1"]
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("arguments", "who"), [([], "4 workers"), (["--processes", "2", "--dtype", "float16"], "2 worker processes")]
+    ("arguments", "who"),
+    [
+        ([], "4 workers"),
+        pytest.param(["--processes", "2", "--dtype", "float16"], "2 worker processes", marks=pytest.mark.linux),
+    ],
 )
 def test_bench_prints_what_a_round_and_an_apply_take(capsys, arguments, who):
     assert main(["bench", *QUICK, *arguments]) == 0

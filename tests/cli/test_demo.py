@@ -207,6 +207,7 @@ def test_demo_when_standard_output_is_ascii_still_succeeds(tmp_path):
     assert "gr??e" in done.stdout
 
 
+@pytest.mark.posix
 @pytest.mark.slow
 def test_demo_when_interrupted_says_so_in_one_line_and_exits_130(text):
     command = [sys.executable, "-m", "gradquorum", "demo", "--text", str(text)]

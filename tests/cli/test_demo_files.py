@@ -18,6 +18,7 @@ from gradquorum.cli import main
 from gradquorum.cli.demo.text_file import MAX_BYTES, read_text
 from gradquorum.cli.demo.vector_file import write_vectors
 from gradquorum.cli.demo.words import split_words
+from gradquorum.core.system.support import is_windows
 from tests.support import TEXT
 
 QUICK = ["--dim", "4", "--epochs", "1", "--straggler", "0", "--compare", "0", "--workers", "1"]
@@ -166,9 +167,9 @@ def test_output_has_the_vectors_whose_neighbours_were_printed(demo, tmp_path, na
     [
         ("missing/vectors", "No such file or directory"),
         (".", "It is a folder"),
-        ("text/vectors", "Not a directory"),
+        ("text/vectors", "No such file or directory" if is_windows() else "Not a directory"),
         ("text", "it would overwrite --text"),
-        pytest.param("v" * 300, "too long", id="long"),
+        pytest.param("v" * 300, "too long", id="long", marks=pytest.mark.posix),
     ],
 )
 def test_bad_output_is_refused_before_the_training(demo, tmp_path, name, words):
@@ -177,6 +178,7 @@ def test_bad_output_is_refused_before_the_training(demo, tmp_path, name, words):
     assert (tmp_path / "text").read_bytes() == UTF8
 
 
+@pytest.mark.posix
 def test_output_is_refused_in_a_study_and_for_a_pipe(demo, tmp_path):
     os.mkfifo(tmp_path / "pipe")
     assert "not a regular file" in refusal(demo(UTF8, "--output", tmp_path / "pipe"))
@@ -196,6 +198,7 @@ def test_output_that_fails_leaves_the_old_file(demo, tmp_path, monkeypatch):
     assert sorted(os.listdir(tmp_path)) == ["text", "vectors"]
 
 
+@pytest.mark.posix
 def test_output_keeps_every_bit_and_the_link_and_permissions_of_the_old_file(tmp_path):
     (tmp_path / "old").touch(0o600)
     (tmp_path / "link").symlink_to("old")

@@ -9,6 +9,7 @@ import pytest
 
 from gradquorum.cli import main
 from gradquorum.core.engine import engine_name
+from gradquorum.core.system.support import is_linux, is_windows
 from tests.support import TIMEOUT
 
 
@@ -24,10 +25,12 @@ def test_doctor_checks_what_is_there_and_says_what_fails(tmp_path):
     for package in ("jax", "tensorflow", "torch", "ray"):  # whatever is installed
         (tmp_path / f"{package}.py").write_text("raise ImportError('libsomething.so.1 is missing')")
     done, checks = doctor(tmp_path)
-    assert checks["engine"][0] == checks["processes"][0] == "ok"
+    assert (checks["engine"][0], checks["processes"][0]) == ("ok", "ok" if is_linux() else "no")
     assert f"cloudpickle {cloudpickle.__version__}" in done.stdout.splitlines()[0]
     assert checks["engine"][1].startswith(engine_name)
-    for package in ("jax", "tensorflow", "torch", "ray"):
+    if is_windows():
+        assert checks["ray"][0] == "no"
+    for package in ("jax", "tensorflow", "torch") if is_windows() else ("jax", "tensorflow", "torch", "ray"):
         assert checks[package] == ["FAILED", "ImportError: libsomething.so.1 is missing"]
     assert (done.returncode, done.stderr) == (1, "")
 

@@ -214,7 +214,11 @@ def test_study_without_a_folder_writes_to_one_of_its_own_name(text, tmp_path, ca
         (["--workers", "1"], "'--workers': a study needs at least 2"),
         (["--seeds", "0"], "'--seeds'"),
         (["--study", "text.txt"], "'--study'"),
-        (["--study", "text.txt/below"], "'--study': cannot write to text.txt/below: Not a directory"),
+        pytest.param(
+            ["--study", "text.txt/below"],
+            "'--study': cannot write to text.txt/below: Not a directory",
+            marks=pytest.mark.posix,
+        ),
     ],
 )
 def test_study_refuses_what_cannot_be_in_one_line(text, tmp_path, capsys, monkeypatch, arguments, words):

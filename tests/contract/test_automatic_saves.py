@@ -1,7 +1,6 @@
 """Whoever gives `Parameters` a folder gets the training back, on every target (docs/parameters.md#checkpoints)."""
 
 import errno
-import fcntl
 import gc
 import os
 import shutil
@@ -13,6 +12,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.api import autosave
+from gradquorum.core.system import file_locks
 from gradquorum.optim import SGD, Adagrad
 from gradquorum.tables import folder as folders
 from tests.support import TIMEOUT, wait_until
@@ -182,6 +182,7 @@ def held_lock(tmp_path, monkeypatch):
     os.close(descriptor)
 
 
+@pytest.mark.posix
 @pytest.mark.parametrize("call", ["resume", "load", "save"])
 def test_wait_for_the_lock_is_logged_and_ctrl_c_ends_it(start, tmp_path, held_lock, caplog, run_thread, call):
     def interrupt():
@@ -189,12 +190,12 @@ def test_wait_for_the_lock_is_logged_and_ctrl_c_ends_it(start, tmp_path, held_lo
         signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
 
     wait = start if call == "resume" else lambda params=start(): getattr(params, call)(tmp_path)  # noqa: B008
-    fcntl.flock(held_lock, fcntl.LOCK_EX)
+    assert file_locks.try_lock(held_lock)
     with pytest.raises(KeyboardInterrupt):
         run_thread(interrupt)
         wait()
     caplog.clear()
     waiting = run_thread(wait)
     wait_until(lambda: "waiting for the lock" in caplog.text)
-    fcntl.flock(held_lock, fcntl.LOCK_UN)
+    file_locks.unlock(held_lock)
     waiting.result()

@@ -50,6 +50,7 @@ def test_save_that_fails_leaves_the_old_file_whole_and_nothing_beside_it(make, t
     assert os.listdir(tmp_path) == ["round"]
 
 
+@pytest.mark.linux
 def test_file_is_synced_before_it_is_renamed_and_the_folder_afterwards(make, tmp_path, monkeypatch):
     done = []
     fsync, replace = os.fsync, os.replace
@@ -74,6 +75,7 @@ def test_missing_and_unreadable_files_are_os_errors(make, tmp_path):
         acc.save(tmp_path / "no" / "folder")
 
 
+@pytest.mark.posix
 def test_what_is_no_regular_file_is_refused_without_waiting_for_it(make, tmp_path):
     acc = make.sparse()
     os.mkfifo(tmp_path / "pipe")

@@ -52,6 +52,7 @@ print(nested > 20, total == accepted + nested)
 """
 
 
+@pytest.mark.posix
 @pytest.mark.slow
 def test_methods_called_by_a_signal_handler_neither_block_nor_lose_anything(engine):
     assert run_python(SIGNALS, engine).split() == ["True", "True"]

@@ -98,6 +98,7 @@ def test_longest_header_is_the_longest_that_safetensors_reads(path):
     assert load_file(path) == read_arrays(path).arrays == {}
 
 
+@pytest.mark.posix(reason="Windows syncs no folder")
 @pytest.mark.parametrize(("code", "warns"), [(errno.EINVAL, False), (errno.ENOTSUP, False), (errno.EIO, True)])
 def test_folder_that_cannot_be_synced_does_not_fail_the_write(path, monkeypatch, caplog, code, warns):
     def fsync(descriptor):

@@ -9,6 +9,8 @@ import pytest
 import gradquorum as gq
 from gradquorum.core.system import memory
 
+pytestmark = pytest.mark.posix(reason="Windows gets no limit from us")
+
 MiB = 1 << 20
 NO_LIMIT = 9223372036854771712  # of cgroups v1
 V2 = "30 25 0:26 {} /sys/fs/cgroup rw,nosuid shared:4 - cgroup2 cgroup2 rw,nsdelegate\n"

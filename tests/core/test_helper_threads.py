@@ -32,6 +32,7 @@ print(cores == [os.sched_getaffinity(0)])
 """
 
 
+@pytest.mark.linux
 @pytest.mark.slow
 @pytest.mark.skipif("native" not in available_engines(), reason="the reference engine starts none")
 @pytest.mark.skipif(

@@ -83,6 +83,7 @@ def test_failure_to_switch_on_is_one_warning_and_the_program_runs():
     assert done.stdout == "ran\nran\n"
 
 
+@pytest.mark.linux
 @pytest.mark.parametrize(
     ("setting", "users", "expected"),
     [

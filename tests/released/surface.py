@@ -62,7 +62,7 @@ def _describe(thing):
         return {"kind": kind}
     described = {"kind": kind, "positional": [], "keyword": []}
     for one in parameters:
-        text = re.sub(" at 0x[0-9a-f]+", "", str(one.replace(annotation=one.empty)))
+        text = re.sub(" at 0x[0-9a-fA-F]+", "", str(one.replace(annotation=one.empty)))
         described["keyword" if one.kind in (one.KEYWORD_ONLY, one.VAR_KEYWORD) else "positional"].append(text)
     return described
 

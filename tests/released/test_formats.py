@@ -76,6 +76,7 @@ def test_journal_of_a_keyed_round_is_replayed(tmp_path):
         assert group.apply({"emb": ([-5], [[1.0]])}, group.global_step)
 
 
+@pytest.mark.posix
 @pytest.mark.parametrize("version", FILES)
 @pytest.mark.parametrize("name", ON_RAY)
 def test_file_of_ray_has_its_round_and_its_delivered_takes(tmp_path, version, name):

@@ -19,6 +19,13 @@ MODULES = [
 ]
 
 
+@pytest.fixture(params=MODULES)
+def module(request):
+    if framework := surface.MODULES[request.param]:
+        pytest.importorskip(framework)
+    return request.param
+
+
 @pytest.fixture(params=RELEASES, ids=lambda folder: folder.name)
 def release(request):
     return request.param
@@ -37,7 +44,6 @@ def test_every_release_in_the_changelog_is_recorded():
     assert {folder.name for folder in RELEASES} == set(re.findall(r"^## \[([\d.]+)\]", changelog, re.MULTILINE))
 
 
-@pytest.mark.parametrize("module", MODULES)
 def test_every_name_takes_the_calls_that_it_took(release, module):
     now = surface.names(module)
     recorded = read(release, "names").get(module, {})
@@ -65,7 +71,6 @@ def test_every_flag_is_as_it_was_and_no_new_one_is_required(release):
     assert [flag for flag, entry in now.items() if entry["required"] and flag not in recorded] == []
 
 
-@pytest.mark.parametrize("module", MODULES)
 def test_import_paths_lead_to_the_public_objects(release, module):
     public = surface.public_objects(module)
     for path in read(release, "paths"):

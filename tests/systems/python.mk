@@ -12,9 +12,13 @@ $(WINDOWS)/.packages: pyproject.toml $(WINDOWS)/tools/.group-build | $(WINDOWS)/
 	  --target $(WINDOWS)/python/Lib/site-packages --requirements pyproject.toml --extra cli --group test --group torch pip
 	@touch $@
 
+$(WINDOWS)/python/bcryptprimitives.dll: tests/systems/bcryptprimitives.c | $(WINDOWS)/python/python.exe
+	@$(NEED_MINGW)
+	x86_64-w64-mingw32-gcc-posix -shared -o $@ $<
+
 WINE_PYTHON := tests/systems/wine $(WINDOWS)
 
-$(WINDOWS)/.installed: $(WINDOWS)/.wheel $(WINDOWS)/.packages
+$(WINDOWS)/.installed: $(WINDOWS)/.wheel $(WINDOWS)/.packages $(WINDOWS)/python/bcryptprimitives.dll
 	@$(call need,wine,wine wine64) && $(call need,ip,iproute2)
 	@echo "make: installing the wheel under Wine"
 	@$(WINE_PYTHON) -m pip install --quiet --disable-pip-version-check --no-index --no-deps --force-reinstall $(WINDOWS)/dist/*.whl

@@ -2,7 +2,6 @@
 
 import collections
 import os
-import resource
 import signal
 import sys
 from pathlib import Path
@@ -78,6 +77,8 @@ def read_until_killed(table, tell):
 
 def limited_address_space():
     """Rows and state fill over half of what `ulimit -v` leaves. The update that does not fit changes nothing."""
+    import resource  # Windows lacks it.
+
     table, room = make(256), 100 << 20
     churn(make(256), 1)
     used = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()

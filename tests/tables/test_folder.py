@@ -1,7 +1,6 @@
 """A folder keeps a whole checkpoint when its file system fails, has no locks, or the program just ends."""
 
 import errno
-import fcntl
 import itertools
 import os
 import shutil
@@ -60,6 +59,7 @@ def test_folder_that_cannot_be_looked_into_is_not_taken_for_empty(tmp_path, monk
         trained(0, checkpoint=tmp_path)
 
 
+@pytest.mark.posix
 @pytest.mark.parametrize("before", range(5))
 def test_without_locks_one_of_two_overlapping_saves_is_whole(tmp_path, monkeypatch, before):
     def no_locks(*arguments):
@@ -71,7 +71,7 @@ def test_without_locks_one_of_two_overlapping_saves_is_whole(tmp_path, monkeypat
         real(*paths)
 
     trained(1).save(tmp_path)
-    monkeypatch.setattr(fcntl, "flock", no_locks)
+    monkeypatch.setattr("fcntl.flock", no_locks)
     monkeypatch.setattr(os, "replace", replace)
     with pytest.raises(FileNotFoundError):
         trained(2).save(tmp_path)
@@ -134,6 +134,7 @@ with gq.Server() as server:
 """
 
 
+@pytest.mark.linux
 @pytest.mark.slow
 @pytest.mark.parametrize("ending", ["main()", "kept = main()", "kept = main(); 1 / 0"])
 def test_program_that_never_closes_its_parameters_resumes(tmp_path, ending):
@@ -207,6 +208,7 @@ for room, call in (100, lambda: make(gq.optim.SGD())), (400, lambda: make(gq.opt
 
 
 @pytest.mark.slow
+@pytest.mark.linux
 @pytest.mark.skipif("LD_PRELOAD" in os.environ, reason="AddressSanitizer needs the whole address space")
 def test_tables_beyond_the_limit_of_the_address_space_are_refused():
     done = subprocess.run([*STRICT_PYTHON, "-c", LIMITED], capture_output=True, text=True, timeout=TIMEOUT)

@@ -122,6 +122,7 @@ def test_load_tables_holds_no_state_of_the_optimizer(tmp_path):
     assert 1e6 < sum(tables._reader.tables["keyed"]._file._reserved.values()) < 2.5e6  # with room for as many again
 
 
+@pytest.mark.linux
 @pytest.mark.slow
 def test_forked_child_reads_what_load_tables_has_returned():
     program = f"""

@@ -26,11 +26,13 @@ def small_steps(monkeypatch):
     monkeypatch.setattr(growing, "_STEP_BYTES", 1 << 14)
 
 
+@pytest.mark.linux
 @pytest.mark.slow
 def test_100_readers_that_are_killed_read_no_wrong_row_and_stop_nothing():
     run("killed_readers")
 
 
+@pytest.mark.linux
 @pytest.mark.slow
 @pytest.mark.skipif("LD_PRELOAD" in os.environ, reason="AddressSanitizer needs the whole address space")
 def test_table_grows_until_it_fills_the_address_space():

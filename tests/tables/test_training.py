@@ -47,6 +47,7 @@ def train(*arguments):
     return done.returncode, done.stdout.splitlines(), done.stderr
 
 
+@pytest.mark.linux
 @pytest.mark.slow
 def test_training_that_is_killed_and_resumed_ends_with_the_bits_of_one_that_was_not(tmp_path):
     code, (_, expected), errors = train(tmp_path / "whole")
@@ -62,6 +63,7 @@ def be_chief(pipe):
     signal.pause()
 
 
+@pytest.mark.linux
 @pytest.mark.slow
 def test_worker_of_a_dead_chief_is_told_so_and_does_not_read_frozen_rows():
     spawn = multiprocessing.get_context("spawn")
@@ -88,6 +90,7 @@ def read_in_child(params, pipe):
     params.close()
 
 
+@pytest.mark.linux
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 @pytest.mark.parametrize("is_shared", [True, False])
 def test_forked_child_reads_the_present_rows_or_is_refused_and_closes_only_itself(server, is_shared):

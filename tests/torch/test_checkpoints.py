@@ -8,7 +8,6 @@ import functools
 import gc
 import math
 import os
-import resource
 import signal
 import tempfile
 import tracemalloc
@@ -63,13 +62,15 @@ def with_momentum(parameters):
 
 
 @contextlib.contextmanager
-def limited(kind, num_bytes):
-    before = resource.getrlimit(kind)
-    resource.setrlimit(kind, (num_bytes, before[1]))
+def limited_file_size(num_bytes):
+    import resource  # Windows lacks it.
+
+    before = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (num_bytes, before[1]))
     try:
         yield
     finally:
-        resource.setrlimit(kind, before)
+        resource.setrlimit(resource.RLIMIT_FSIZE, before)
 
 
 def status_bytes(field):
@@ -178,6 +179,7 @@ def test_damage_to_any_file_is_refused_and_changes_nothing(tmp_path, monkeypatch
     models.assert_same(state_of(*training), state_of(*trained(num_steps=7)))
 
 
+@pytest.mark.posix
 @pytest.mark.filterwarnings("ignore:.*fork")
 def test_full_disk_or_kill_at_any_file_leaves_the_old_checkpoint(tmp_path, monkeypatch):
     old = trained(seed=1)
@@ -248,8 +250,9 @@ def test_t7_state_dict_without_the_memory_names_save_checkpoint(large, part, mon
             large[part].state_dict()
 
 
+@pytest.mark.linux
 def test_t7_keyed_table_under_a_limit_of_file_size_names_the_limit():
-    with pytest.raises(gq.ResourceExhaustedError, match="ulimit -f unlimited"), limited(resource.RLIMIT_FSIZE, 1 << 40):
+    with pytest.raises(gq.ResourceExhaustedError, match="ulimit -f unlimited"), limited_file_size(1 << 40):
         gqt.KeyedEmbedding(1)
 
 
@@ -356,6 +359,7 @@ def test_k2_inner_optimizer_loads_if_only_one_side_has_the_wrapper(saver, loader
     models.assert_same(state_of(model, getattr(optimizer, "optimizer", optimizer)), state_of(*trained(num_steps=2)))
 
 
+@pytest.mark.linux
 @pytest.mark.parametrize(
     ("prepare", "make"),
     [

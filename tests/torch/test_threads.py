@@ -68,6 +68,7 @@ in_child(theirs, ours)
 }
 
 
+@pytest.mark.linux
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_threads(name):
     environment = {key: value for key, value in os.environ.items() if "OMP_" not in key}

@@ -8,6 +8,8 @@ import torch
 
 ROWS = {"here": 100_001, "fork": 100_002, "spawn": 100_003, "forkserver": 100_004, "joblib": 100_005, "small": 100}
 """The size of its table tells whose report it is."""
+FORK = "fork" if hasattr(os, "fork") else "spawn"
+"""Windows cannot fork."""
 
 
 def train(way):
@@ -32,10 +34,10 @@ def main(ways):
     for way in ways:
         if way == "here":
             train(way)
-            in_child("fork", os.getpid)  # It has not trained, so it has nothing to report.
+            in_child(FORK, os.getpid)  # It has not trained, so it has nothing to report.
         elif way == "small":
             train(way)
-            in_child("fork", train, way)
+            in_child(FORK, train, way)
         elif way == "joblib":
             import joblib
 

@@ -1,7 +1,6 @@
 """`gradquorum run` reaches each process that trains, and each of them reports once."""
 
 import re
-import sys
 from pathlib import Path
 
 import pytest
@@ -9,8 +8,6 @@ import pytest
 from tests.launcher.support import PYTHON, RUN, finish, outcome
 from tests.manual import ROOT
 from tests.torch.automatic import children
-
-pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="the programs fork")
 
 IN_KERNEL = """
 import sys
@@ -42,12 +39,21 @@ def assert_reports(done, *ways):
     assert sorted(quick) == sorted(f"{children.ROWS[way]:,}" for way in ways), done.stderr
 
 
-@pytest.mark.parametrize("ways", ["here fork spawn joblib", pytest.param("forkserver", marks=pytest.mark.soak)])
+@pytest.mark.parametrize(
+    "ways",
+    [
+        "here spawn",
+        pytest.param("here fork joblib", marks=pytest.mark.posix),
+        pytest.param("forkserver", marks=[pytest.mark.posix, pytest.mark.soak]),
+    ],
+)
 def test_each_process_that_trains_reports_once(ways):
-    pytest.importorskip("joblib")
+    if "joblib" in ways:
+        pytest.importorskip("joblib")
     assert_reports(finish(*RUN, "children.py", *ways.split()), *ways.split())
 
 
+@pytest.mark.linux
 @pytest.mark.parametrize("num_workers", [1, pytest.param(2, marks=pytest.mark.soak)])
 def test_workers_of_torchrun_report(num_workers):
     # They meet in a file, because PyTorch's store for TCP would listen on every interface.
@@ -57,6 +63,7 @@ def test_workers_of_torchrun_report(num_workers):
     assert_reports(done, *["here"] * num_workers)
 
 
+@pytest.mark.posix
 def test_jupyter_kernel_reports_when_it_is_shut_down(tmp_path):
     pytest.importorskip("ipykernel")
     variables = {"IPYTHONDIR": tmp_path, "JUPYTER_DATA_DIR": tmp_path}
@@ -83,8 +90,9 @@ def test_options_reach_a_program_that_imports_us_first():
 
 
 def test_enable_reports_without_the_command():
-    code = "import gradquorum.torch as gqt, children; gqt.enable(); gqt.enable(); children.main(['here', 'fork'])"
-    assert_reports(finish(*PYTHON, "-c", code), "here", "fork")
+    ways = ["here", "fork"] if children.FORK == "fork" else ["here"]
+    code = f"import gradquorum.torch as gqt, children; gqt.enable(); gqt.enable(); children.main({ways})"
+    assert_reports(finish(*PYTHON, "-c", code), *ways)
 
 
 @pytest.mark.skipif(not Path("/usr/share/wordnet/data.noun").exists(), reason="needs wordnet-base")
