@@ -407,7 +407,7 @@ class ConditionalAccumulator(ConditionalAccumulatorBase[NDArray[Any]]):
 
     Arguments, options and errors are those of `SparseConditionalAccumulator`; `shape` is that of the whole gradient.
     ``"MEAN"`` divides by the number of gradients. Only one running sum is kept, unless ``order="worker"`` or
-    ``compact=False`` is set.
+    ``compact=False`` is set. If all weights of a round are 0, the result is zeros, or a scalar 0 without a `shape`.
 
     Example:
         >>> import gradquorum as gq

@@ -50,13 +50,15 @@ class Server(AbstractServer):
     It serves from threads of this process until `close()`, the end of the ``with`` block or of the process. The rounds
     live here, so a client that dies loses only what it had not committed. A round closes with its last handle, unless
     that handle's process died: then it stays, with its step and sequence numbers, until somebody attaches again and
-    closes it, or the server is closed.
+    closes it, or the server is closed. A round without a `shared_name` is reached only through the handle that made it,
+    and pickled copies of that. Names of rounds and workers may have 256 KiB, and a group may have 4096 members.
 
     Args:
         address: path of the Unix socket. Its folder is created with mode 0700 if necessary, and what a dead server left
             there is replaced. None creates a socket in a new directory.
         authkey: the key that clients must know, as bytes. None creates one and keeps it beside the socket in a file
-            with mode 0600, where all processes of this user find it.
+            with mode 0600, where all processes of this user find it. Both sides prove within 2 s that they know the
+            key; a client that was too slow tries again for 30 s.
         max_bytes: memory budget for shared memory and all rounds together; None for no limit. What does not fit is
             refused with `ResourceExhaustedError`, or waits if the accumulator has ``on_full="block"``. What this
             process applies through `accumulator` and `group` counts, but is never refused for that.
@@ -64,7 +66,7 @@ class Server(AbstractServer):
             then outlive their handles and the server: the next server with this folder continues them, and
             ``close(for_all=True)`` ends them.
         checkpoint_every: seconds after which a changed round is saved, in addition to before and after each take. 0
-            saves each change before the client gets its answer. ``docs/processes.md`` says what that promises.
+            saves each change before the client gets its answer. ``docs/checkpoints.md`` says what that promises.
 
     Raises:
         InvalidArgumentError: a living server already uses the address or the folder, the folder of the address cannot
@@ -83,6 +85,14 @@ class Server(AbstractServer):
         ...     _ = acc.apply_grad([3], [[1.0]])
         ...     print(gq.attach("emb", server.address).take_grad(1).indices)
         [3]
+
+    Children:
+        With ``spawn`` or ``forkserver``, an `authkey` of your own reaches a child only while that child is being
+        started. So the workers of a `multiprocessing.Pool` need ``initializer=connect, initargs=(address, authkey)``.
+
+        A forked child inherits the keys and the default target, and reaches an inherited server over its socket. When
+        it calls `close` or exits, only its own handles close. It can call `worker` of an inherited `SyncReplicas`, but
+        not `run`.
 
     Memory:
         * Gradients that arrive at the same moment can exceed `max_bytes` by one for each connection. To limit the

@@ -9,7 +9,7 @@ With ``lag = global_step - local_step``, where `local_step` is the step of the g
 `Defer` ``()``         a late gradient is kept and counts in full in the next round (`DEFERRED`).
 =====================  =====================================================================================
 
-``docs/staleness.md`` has the formulas with their denominators.
+All other rules apply to late gradients as usual: row shapes, `on_nonfinite`, `max_per_worker`, budgets and retries.
 """
 
 import math
@@ -223,9 +223,10 @@ class Weighted(AbstractStaleness):
 class Defer(AbstractStaleness):
     """Keeps a late gradient for the next round, in which it counts in full.
 
-    Its receipt says `DEFERRED`. When a take ends the open round, the deferred gradients join the next one in order of
-    arrival, and count towards its `max_per_worker`. `num_deferred` is the number that wait; `discard` and `close`
-    include them in the numbers they return. Each is kept whole until then, within `max_bytes`.
+    Its receipt says `DEFERRED`, and is false. When a take ends the open round, the deferred gradients join the next one
+    in order of arrival, ahead of new ones. They count towards its `max_per_worker` and its quorum, so they alone can
+    satisfy a take. `num_deferred` is the number that wait; `discard` and `close` include them in the numbers they
+    return. Each is kept whole until then, within `max_bytes`.
 
     * Every deferred gradient is in exactly one delivered take, or among those that `discard` or `close` report.
     * A late gradient beyond the next round's `max_per_worker` is `REFUSED`.

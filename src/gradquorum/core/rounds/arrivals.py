@@ -121,6 +121,9 @@ class ArrivalReport(NamedTuple):
 
         Raises:
             InvalidArgumentError: nothing has been recorded, or `gain` is invalid.
+
+        Source:
+            Chen et al., "Revisiting Distributed Synchronous SGD", 2016, likewise weigh a round's gain against its wait.
         """
         if isinstance(gain, bool) or not isinstance(gain, numbers.Real) or not 0 < gain <= 1:
             raise InvalidArgumentError(f"gain: expected a number above 0 and at most 1, got {gain!r}")

@@ -36,6 +36,25 @@ class Target:
 
     Raises:
         InvalidArgumentError: an argument is invalid.
+
+    Lifetime:
+        An unusable folder, resources that Ray refuses and an actor that fails to start raise without waiting for
+        `start_timeout`. A start that fails or is interrupted removes its actors and frees the name, unless another
+        process waits for the round or uses it. A new round never uses the actors of an earlier one. Shards that hold
+        `Parameters` stay until the chief has closed those or has died, so that the chief can still save.
+
+    Limits:
+        * Ctrl-C during an apply withdraws the gradient. If it is too late for that, or if nobody can tell, a note on
+          the `KeyboardInterrupt` says so.
+        * Ctrl-C or a cancellation after a take has acknowledged its result keeps the round for the next take. If
+          meanwhile another take of that process has begun, or an actor has died, only the same accumulator object can
+          still get that round.
+        * `take_grad_async` blocks its event loop for one call to the coordinator when it begins, and for another if it
+          fails or is cancelled. While an actor restarts, such a call takes seconds.
+        * A ``__del__`` may run in the thread in which Ray delivers answers. On Linux it may call `leave` or `close`,
+          which then finish in the background; `close` returns 0. Any other call could block for good, like `ray.get`.
+        * Unpickling an accumulator in Ray waits up to two seconds for it to attach. After that, its first use waits, or
+          raises what went wrong.
     """
 
     __slots__ = ("bounds", "durability", "folder", "lifetime", "num_shards", "resources", "start_timeout")
