@@ -5,8 +5,26 @@ same program accepts ids in any order, repeated or not, in eager mode, in `tf.fu
 Importing this module imports TensorFlow; importing `gradquorum` does not. ``docs/from-tensorflow.md`` lists the main
 differences from TensorFlow 2.21. The others follow.
 
+These are the same: arguments and their defaults, the names of operations, when a gradient is stale, and the order in
+which takes are served. So are `CancelledError` when the session is closed, `DeadlineExceededError` after
+`timeout_in_ms`, and the words of `InvalidArgumentError`.
+
+# Numbers
+
+* Subnormal numbers are kept; TensorFlow flushes them to zero.
+* A sparse accumulator also takes bfloat16, complex64 and complex128, and with ``"SUM"`` int32 and int64.
+* ``"MEAN_BY_COUNT"`` is new. A dense accumulator in a graph lacks it, except on a parameter server.
+
 # Arguments
 
+* Values of another dtype, which kill TensorFlow's process, are refused: with a `TypeError` while a graph is built.
+* uint64 ids above 2**63 - 1 are refused; TensorFlow wraps them to negative ones.
+* In eager mode, ``local_step=None`` is the current step.
+* A `shared_name` that is in use with another spec is refused; TensorFlow attaches silently. On a server, a shared name
+  means one round for all sessions, containers and devices, and gradients stay there whatever `tf.device` says.
+  ``gq.attach(name, address).close(for_all=True)`` ends that round.
+* An accumulator that is made inside a `tf.function` needs a `shared_name`. TensorFlow's dense class makes another
+  accumulator for each trace.
 * Ids, `local_step` and `grad_shape` must be integers. TensorFlow converts floats, and bools as ids or step, and raises
   `UnimplementedError` for strings. Here all are refused: with a `TypeError` while a graph or function is built, else
   with `tf.errors.InvalidArgumentError`.
@@ -51,8 +69,17 @@ that, because a reference cannot be passed in. The following is the same as in T
 # On parameter servers
 
 On a device of a cluster, everything is built from TensorFlow's stock operations, and the next section does not apply.
-There `accumulator_ref` is an accumulator of TensorFlow's own, in float32 for half precision. Raw operations on it can
-count and set the step, but must not apply or take. Elsewhere on this page, "server" means a `gradquorum.Server`.
+Such a graph can be exported. ``target="graph"`` asks for this form without a device, as for a bare
+``Session("grpc://...")``. Elsewhere on this page, "server" means a `gradquorum.Server`.
+
+* Complex and integer dtypes, ``"MEAN_BY_WEIGHT"`` and eager mode are refused when the accumulator is made. A parameter
+  server that runs in this process takes those dtypes.
+* A dense accumulator also takes bfloat16, and sums half precision in float32. Subnormal numbers are flushed to zero.
+* A stale gradient is dropped without a warning. If it is dense, its shape is not checked.
+* If a take's run ends just after the round was full, that round is lost, as in TensorFlow.
+* A `shared_name` that is in use with another spec is refused in the run.
+* `accumulator_ref` is an accumulator of TensorFlow's own, in float32 for half precision. Raw operations on it can count
+  and set the step, but must not apply or take.
 
 # Inside a graph
 
@@ -65,7 +92,7 @@ merges the values behind the ids that a take returns. Therefore:
   step, but must not apply or take. In eager mode and over a server there is no such node.
 * Values are not merged before the take. A stale gradient is freed at once if no take waits, else when the next take
   that begins has ended. A session's memory is freed with the session object, or at TensorFlow's next call.
-* Each apply or take calls two Python functions.
+* Each apply or take calls two Python functions, which costs some tenths of a millisecond.
 * If a session ends, or a take runs out of time or memory after the gate served it, the next take gets that round.
   TensorFlow loses it.
 

@@ -22,7 +22,8 @@ class SyncReplicasOptimizer(tf.compat.v1.train.Optimizer):  # type: ignore[misc]
 
     If the variables are on devices of a cluster, each replica is a worker with its own graph and session. Otherwise the
     replicas are threads that share one session. They run the same training operation, or each that of its own
-    `SyncReplicasOptimizer` for the same variables.
+    `SyncReplicasOptimizer` for the same variables. In that case give the session the hooks of all optimizers, and make
+    one of them the chief's.
 
     Gradients that come after their round is full are dropped. The mean of a sparse row is over the gradients that
     touched it, after summing the repeats within each.
@@ -43,6 +44,12 @@ class SyncReplicasOptimizer(tf.compat.v1.train.Optimizer):  # type: ignore[misc]
       count of rounds, so assigning to that variable has no effect.
     * Two optimizers that are built under one device have separate rounds, even for the same variables. All workers
       must build them in the same order.
+    * An invalid id or shape raises `InvalidArgumentError` in that worker's run, and changes nothing.
+    * The last gradient of a killed worker counts for all variables or for none. A new chief drops all earlier ones.
+    * If a worker closes its monitored session, the others fill the rounds without it. When the chief ends the training,
+      a run that would wait raises `OutOfRangeError`, which quietly ends the ``with`` block of a monitored session.
+    * If a round does not fill for a minute, the chief logs how many gradients it has and needs (logger ``gradquorum``).
+      Unless ``num_tokens=0``, the waiting workers then fill it.
 
     In one session:
 
