@@ -1,10 +1,12 @@
 """The programs in the documentation do what it says, and its links lead somewhere."""
 
+import ast
 import doctest
 import inspect
 import re
 import subprocess
 import sys
+import tomllib
 
 import pytest
 
@@ -90,14 +92,39 @@ def test_accumulators_three_processes_print_what_its_threads_print(tmp_path):
     assert (done.returncode, done.stdout, done.stderr) == (0, blocks_of(DOCS / "accumulator.md")[0].output, "")
 
 
-def test_internals_list_the_messages_of_the_server():
-    page = (DOCS / "internals.md").read_text(encoding="utf-8")
-    section = page.partition("## Wire format of the server")[2].partition("\n## ")[0]
+def test_docstring_of_the_servers_messages_lists_each_with_its_tag():
+    source = ROOT / "src" / "gradquorum" / "targets" / "process" / "protocol" / "messages.py"
+    docstring = ast.get_docstring(ast.parse(source.read_text(encoding="utf-8")))
     kinds = [kind for kind in vars(messages).values() if isinstance(kind, type) and issubclass(kind, messages.Struct)]
     tags = {kind.__name__: kind.__struct_config__.tag for kind in kinds if kind is not messages.Struct}
-    listed = {name: int(tag) for tag, name in re.findall(r"(\d+)\s`([A-Z]\w+)`", section)}
+    listed = {name: int(tag) for tag, name in re.findall(r"(\d+)\s([A-Z]\w+)", docstring)}
     assert listed == {name: tag for name, tag in tags.items() if tag is not None}
-    assert f"version {messages.VERSION}," in section
+    assert f"version {messages.VERSION}:" in docstring
+
+
+def layers_of(package):
+    """Return the layers of a package by its import contract, lowest first, each as a set of modules."""
+    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["importlinter"]
+    [layers] = [one["layers"] for one in contracts["contracts"] if one.get("containers") == [package]]
+    return [set(layer.split(" | ")) for layer in reversed(layers)]
+
+
+def test_map_of_the_code_has_the_layers_of_the_import_contracts():
+    tables = re.findall(r"^\| layer \|.*\n.*\n((?:\|.*\n)+)", prose_of(DOCS / "internals.md"), re.MULTILINE)
+    package, adapter = (
+        [set(re.findall(r"`([\w/]+)(?:\.py)?`", row.split("|")[1])) for row in table.splitlines()] for table in tables
+    )
+    core = [{f"core/{name}" for name in layer} for layer in layers_of("gradquorum.core")]
+    assert package == core + layers_of("gradquorum")[1:]
+    assert adapter == layers_of("gradquorum.torch")
+
+
+def test_files_that_internals_name_exist():
+    source = ROOT / "src" / "gradquorum"
+    folders = ROOT, source, source / "torch", ROOT / "cpp" / "include" / "gradquorum"
+    paths = re.findall(r"`(\w+(?:/[\w.]+)+|\w+\.(?:py|hpp))`", prose_of(DOCS / "internals.md"))
+    assert paths
+    assert [path for path in paths if not any((folder / path).exists() for folder in folders)] == []
 
 
 def prose_of(page):

@@ -8,7 +8,18 @@ A worker's run goes like this:
 3. It waits for a *token*, `[round, global step]`, which says for which round its next gradients are.
 
 The chief takes tickets from the gate, updates the variables with their gradients, and hands out tokens. Nobody holds a
-lock, and the queue of tokens is never closed. docs/internals.md says what happens at each kill.
+lock. Rounds have their own numbers, because the global step goes back at a restart, and two optimizers may share it.
+
+No event leaves anybody hanging:
+
+* A worker dies before step 2. Its ticket is never chosen, and the next update frees what it staged.
+* It dies later. Its gradients are complete. It takes one token with it, and a backup has another.
+* A worker starts, and reads the round without a token. One that leaves gives its token back.
+* A new chief starts. It skips to a new round, empties the gate and fills up the queue. Old tokens count as new ones.
+* A server dies while the chief waits. A thread of the chief asks each server every second, and gives the error to
+  TensorFlow's coordinator.
+* The training ends. Whoever gets a token of the end puts it back and raises. The queue of tokens is never closed,
+  because it could then not serve a later chief.
 """
 
 from __future__ import annotations

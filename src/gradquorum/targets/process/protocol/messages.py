@@ -1,9 +1,38 @@
 """The messages between client and server: typed, with capped lengths.
 
 Every message is a msgpack array that begins with its number. A message that cannot be decoded closes its connection.
-`codec.py` serializes them.
+`codec.py` serializes them, `channel.py` frames them, and `layout.py` and `state.py` say how arrays lie in memory.
 
-`docs/internals.md` has the table of messages.
+Requests are answered in order. A client opens one connection for each call under way, and one more whose end ends its
+session. These are the messages of version 3:
+
+    request             answer
+    1 Hello             32 Welcome
+    2 Open              33 Opened
+    3 Close             38 Result: the number of gradients discarded
+    4 Release           none
+    5 Lend              34 Lent, and a descriptor
+    6 Apply             35 Judged, or 47 Reclaimed
+    7 Take              if asked for, 43 Queued and 42 Detached; then 36 Taken or 37 Withdrawn
+    8 Cancel            that of the take
+    9 Acknowledge       Result, if asked for. If the client dies without reading it, the round is not delivered
+    10 Retract          none
+    11 Control          Result
+    12 GetState         46 State, and a descriptor
+    14 WaitPublished    Result
+    15 Join             Result
+    16 Goodbye          none
+    17 Leave            Result
+    18 LoadState        Result, or Reclaimed
+    19 GetOverviews     48 Overviews
+
+Any request may get 44 Failure. A waiting client gets 40 Heartbeat, and a session gets 41 Bye when the server closes.
+
+An apply is one request and one reply. The worker validates the gradient and merges its repeats, unless sums are wider
+than the dtype: then the server merges. The worker writes the gradient once, to a block of shared memory that the server
+has lent to this connection. The round holds large values in place, and copies small ones. Only that connection reuses
+a block, once nothing reads it. A result goes into new shared memory, which the taker maps privately. Small gradients
+and results travel in the message instead.
 """
 
 from __future__ import annotations

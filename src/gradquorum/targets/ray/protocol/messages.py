@@ -2,7 +2,20 @@
 
 A gradient travels in two halves. Its rows go to the shards, as `Rows`, under a `Key`; once all of them are there, an
 `Offer` goes to the coordinator, which judges it without ever seeing a value. A take is answered with a `Plan` for each
-member, which the taker has the shards merge.
+member, which the taker has the shards merge. The taker puts the parts in order and acknowledges. The coordinator then
+records the delivery on every shard, and they free the rows.
+
+    message                          how many                                            bytes
+    rows to a shard                  1 for each gradient and shard with some of it       rows / shards
+    offer, and its receipt           1 for each call; a pipeline batches gradients       about 500 a gradient
+    take, acknowledgement            2 for each round                                    about 100 a block
+    plan to a shard                  1 for each round and shard                          about 100 a block
+    its result                       the same                                            merged rows / shards
+    compaction, and what to free     1 each for each shard and compaction                about 50 a gradient
+    record to a shard                1 for each round, `publish` and `set_global_step`   about 200 a worker
+
+Until every shard has the record, each process remembers what its workers would have to send again after a rollback.
+Where a take can still be undone, as in the main thread or a coroutine, that lasts until the next take.
 """
 
 from __future__ import annotations

@@ -1,7 +1,16 @@
 """The messages about the tables of `Parameters`.
 
+In a step, each worker calls each shard twice (lookup, rows) and the coordinator twice (offer, wait for the step). The
+chief's `UpdateRequest` is a take that waits at the coordinator. When its round is complete, the coordinator sends each
+shard one `Order`, and the shard merges and steps its rows in place. Keyed tables need one more call to each shard
+before that, which reserves their memory.
+
 The coordinator publishes a step as soon as it has sent the update to the shards. A `Stamp` travels with both, so that a
 lookup can wait at a shard for the updates that its process has heard of. Steps would not do, as they can go back.
+
+To draw, assign, save or load, the chief has the coordinator pause updates, and calls the shards itself. That also works
+after the round has ended. After each pause and each failure, the coordinator compares the `Version` of all shards. If
+they differ, all drop their tables, and the chief loads the checkpoint.
 """
 
 from __future__ import annotations
