@@ -17,6 +17,9 @@ LearningRate = float | Callable[[int], float]
 class RowOptimizer(Struct, frozen=True):
     """Base of the row optimizers. They read and write only the rows that a gradient touches.
 
+    Rows are the first axis; in a vector, each number is a row. Results depend neither on the engine nor on the number
+    of threads.
+
     Attributes:
         lr: the learning rate: a number, or a function of the round's step, which counts from 0. Only the process that
             updates calls it.
@@ -81,6 +84,8 @@ class SGD(RowOptimizer, frozen=True):
 class Adagrad(RowOptimizer, frozen=True):
     """Adagrad: ``s += g ** 2``, then ``w -= lr * g / (sqrt(s) + eps)``. Its state is as large as the table.
 
+    In float32 it amplifies rounding, so a reordered batch soon gives other parameters. Compare trainings in float64.
+
     Attributes:
         lr: a number, or a function of the round's step.
         eps: keeps the denominator from 0.
@@ -136,6 +141,7 @@ class SparseAdam(RowOptimizer, frozen=True):
 
     ``m += (1 - beta1) * (g - m)`` and ``v += (1 - beta2) * (g ** 2 - v)``, then
     ``w -= lr * sqrt(1 - beta2 ** t) / (1 - beta1 ** t) * m / (sqrt(v) + eps)``, where t counts the table's updates.
+    A gradient without rows counts as an update, but a member that all workers left out does not.
     A dense gradient follows `torch.optim.Adam`, which adds `eps` after it has corrected the root.
 
     Attributes:

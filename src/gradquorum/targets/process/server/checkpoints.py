@@ -1,6 +1,15 @@
 """A server's checkpoint folder, with a snapshot of each round and perhaps its journal.
 
-``docs/processes.md`` says when the files are written and what that guarantees.
+``docs/checkpoints.md`` says when the files are written and what that guarantees. The rare cases:
+
+* Rounds are restored before the server accepts connections, on another engine if need be. One whose staleness policy
+  calls a user's function is restored when a client passes that function again.
+* Workers that had left still count as having left after a restart, unless all had.
+* The delivery to a coroutine is saved right after its take returns. With ``--every 0``, changes through the server's
+  own handles are saved every second.
+* If a save fails, a take keeps its round, and another call raises `UnavailableError` with an unknown outcome. A save
+  for which no call waits, or that only records a delivery, is logged and tried again.
+* The folder may also hold a checkpoint of `Parameters`, which the server ignores.
 """
 
 from __future__ import annotations
