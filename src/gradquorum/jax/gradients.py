@@ -68,7 +68,7 @@ def apply_grad(accumulator: Any, grad: Any, **options: Any) -> Any:
 
     Threads:
         Any number. JAX does not order the callbacks of different threads, and does not run them under `vmap` or `grad`;
-        in a `shard_map` each device offers its part.
+        in a `shard_map` each device offers its part. Elsewhere a sharded array is offered as a whole.
 
     Example:
         >>> import jax, jax.numpy as jnp, gradquorum as gq, gradquorum.jax as gqj

@@ -26,6 +26,9 @@ T = TypeVar("T")
 class MultiStepsState(NamedTuple):
     """The state of `MultiSteps`.
 
+    Pickle, `flax.serialization`, Orbax and `eqx.tree_serialise_leaves` save it, but not the gradients that are held.
+    After a state from between two steps is restored, the next update logs a warning.
+
     Attributes:
         mini_step: int32 `[]`, the number of gradients held now.
         gradient_step: int32 `[]`, how often gradients have been merged.
@@ -53,7 +56,11 @@ class MultiSteps:
     Gradients of embeddings are BCOO matrices (`as_bcoo`). Only touched rows of an embedding and of its optimizer state
     are changed, as with `torch.optim.SparseAdam`; they change as they would with a dense gradient. A row-wise
     transformation, such as Adam, sees only those rows, so a dense gradient of the table is never created. One that
-    depends on the size of a table or on all its rows, such as LAMB, gets whole tables, which is logged once.
+    depends on the size of a table or on all its rows, such as LAMB, gets whole tables, which is logged once. So does
+    one with a mask or labels that a function picks by size; give those as trees instead.
+
+    A jitted update is compiled again for each state that `init` returns, and JAX keeps that state's gradients. So if
+    one process runs several trainings, call `jax.clear_caches()` between them.
 
     Args:
         inner: the transformation that steps with the merged gradients: an `optax.GradientTransformation`, or any object
@@ -63,7 +70,8 @@ class MultiSteps:
             number of gradients that touched it, ``"SUM"`` does not divide.
         on_nonfinite: ``"skip"`` drops a gradient with a NaN or an infinity; it counts in the state's `num_skipped` and
             not towards `steps`. ``"raise"`` refuses it, ``"keep"`` keeps it.
-        size: for functions that JAX traces, the most rows that a merged gradient of one embedding may have.
+        size: for functions that JAX traces, the most rows that a merged gradient of one embedding may have. The
+            padding up to that size changes no result.
 
     Raises:
         InvalidArgumentError: an argument is invalid.

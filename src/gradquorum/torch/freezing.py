@@ -25,9 +25,15 @@ from gradquorum.torch.weights.table import AbstractTableWeight
 def freeze(model: nn.Module) -> nn.Module:
     """Return a copy for inference, in which keyed tables are ordinary tensors. The model stays as it is.
 
-    The copy gives what the model gives in `eval()`; bags may differ by rounding. `torch.export`, `torch.jit.trace` and
-    `torch.onnx.export` take it, also with a variable batch size, and what they write runs without gradquorum. It is in
-    `eval()`, needs no gradients, and is neither fused nor sparsified. Its modules keep their classes.
+    The copy gives what the model gives in `eval()`; bags may differ by rounding. `torch.export` and `torch.onnx.export`
+    take it, also with a variable batch size, and what they write runs without gradquorum. It is in `eval()`, needs no
+    gradients, and is neither fused nor sparsified. Its modules keep their classes, but refuse `assign` and `remove`.
+
+    An exported bag does not check its offsets. With `include_last_offset`, a program of `torch.export` demands at least
+    two bags, as it does for `nn.EmbeddingBag`.
+
+    Where PyTorch still has TorchScript, `torch.jit.trace` takes the copy, but `torch.jit.script` does not. A trace of
+    the model itself, as for TensorBoard's `add_graph`, reads the live tables and cannot be saved.
 
     Args:
         model: any module, also that of an open pool. The rows of its tables must fit into this process.

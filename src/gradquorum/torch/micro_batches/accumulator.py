@@ -37,7 +37,8 @@ class MicroBatchAccumulator:
     """Accumulates the gradients of several micro-batches with little memory and time, especially sparse ones.
 
     PyTorch adds sparse gradients by keeping all their rows, and copies them all with each new one. Here rows with the
-    same id are added, so memory is proportional to the distinct rows.
+    same id are added, so memory is proportional to the distinct rows. They are added halfway through the `steps`, or
+    earlier once there are twice as many rows as distinct ids.
 
     Call `step()` after each backward pass. It moves every `.grad` in, leaving None there. After `steps` micro-batches
     it puts the merged gradients into `.grad` and returns True: then let the optimizer step, and zero its gradients.
@@ -59,7 +60,8 @@ class MicroBatchAccumulator:
             for no limit.
         scaler: the `torch.amp.GradScaler` that scales the losses, if any. The merged gradients stay scaled for
             `scaler.step`, while `max_norm` and `total_norm` refer to the unscaled ones. No micro-batch is skipped: an
-            overflow stays in the merged gradient, so that the scaler skips the step and lowers its scale.
+            overflow stays in the merged gradient, so that the scaler skips the step and lowers its scale. Without a
+            scaler, the gradients must be unscaled.
 
     Raises:
         InvalidArgumentError: an argument is invalid.

@@ -242,7 +242,10 @@ class KeyedEmbedding(AbstractKeyedEmbedding):
     without a row reads as the row that it would begin with, and in `eval()` as zeros.
 
     Its `weight` has no numbers. It is there for optimizers, `zero_grad`, freezing and tying, and its `.grad` has `ids`
-    and `rows`. The `state_dict` is a copy, in plain tensors by ascending id.
+    and `rows`. The `state_dict` is a copy, in plain tensors by ascending id. It may be loaded before or after the
+    optimizer's. If you write to that copy, the table's next use warns, unless the write went through `.data` or NumPy.
+
+    ``len(module)`` is the number of ids that have a row, and ``id in module`` tells whether an id has one.
 
     Args:
         embedding_dim: the size of a row.

@@ -26,15 +26,17 @@ class WorkerPool(AbstractPool):
 
     Every batch counts exactly once, however late the workers are and however often they die: a batch that is slow goes
     to an idle worker too, and a dead worker is replaced. So the result has the same bits for any number of workers
-    from 1 on. ``docs/pool.md`` has all its promises.
+    from 1 on. ``docs/pool.md`` has all its promises, and says when a pool pays.
 
     Args:
         model: with its parameters on the CPU. They are in shared memory until the pool is closed.
         num_workers: 0 or more. With 0 the workers' copy of the model runs in this process, for a debugger.
         batches_per_step: how many batches make a step; by default one for each worker. It changes the training.
-        seed: 0 or more. With the step and the batch's place in it, it seeds the global generators for each batch.
+        seed: 0 or more. A batch's seeds for PyTorch, NumPy and `random` are
+            ``numpy.random.SeedSequence([seed, step, slot]).generate_state(3)``, where `slot` is its place in its step.
+            The generators of this process are left alone.
         threads_per_worker: PyTorch's threads in each worker; on Ray also its ``num_cpus``.
-        target: None for this machine; ``"ray"`` or a `gradquorum.ray.Target` for a cluster.
+        target: None for this machine; a `gradquorum.ray.Target` for a cluster, or ``"ray"`` for one with one shard.
         optimizer: on Ray, the one that steps the sparse tables, or a list of several. On one machine it is not needed.
         worker_options: options of the actors on Ray, such as ``resources``.
 
@@ -54,6 +56,26 @@ class WorkerPool(AbstractPool):
         ...         optimizer.step()
         >>> step.loss, model.weight.detach().ravel()
         (1.5, tensor([0.0000, 1.0000, 0.5000]))
+
+    Note:
+        **Changes of the model.** Assignments reach the workers in the next step. So do changes inside tensors, arrays,
+        lists, dicts and dataclasses. Changes inside other objects arrive at the next call of `backward`. A tensor with
+        an autograd graph becomes None, also in your model.
+
+        **Large values** are read only now and then, and the pool names an attribute whose change it has missed. So
+        assign a copy after you write to more than 256 KiB through `.data` or NumPy, or inside a container of more than
+        64 items.
+
+        **Your program.** Workers follow `torch.compile`, the default dtype, CPU autocast, and the settings for
+        determinism and anomaly detection. Installed packages are not compared with yours, unless they are editable. A
+        variable that does not pickle is compared only by its type.
+
+        **Memory.** A tensor that shared a parameter's memory before the pool opened, as in an earlier `state_dict`, no
+        longer follows the parameter. Without such a tensor, a table moves to shared memory without a second copy. A
+        worker keeps up to 256 MB of freed memory; ``MALLOC_TRIM_THRESHOLD_`` changes that.
+
+        **A DataLoader's workers** should only look rows up in a sparsified table. Any other use may give them a copy
+        that no longer changes. If they outlive the pool, closing it needs room for a second copy of the parameters.
     """
 
     def __init__(
@@ -102,7 +124,10 @@ class WorkerPool(AbstractPool):
 
         `.grad` is replaced, so the loop needs no `zero_grad`. Whatever the loop's body does to the model counts from
         the next step. Each batch begins with this process's buffers and attributes, and what the step's first batch
-        leaves of them is kept.
+        leaves of them is kept. The last step may have fewer batches than the others.
+
+        On Ray a worker gets up to eight short batches at once, and they share their calls to the shards. A worker that
+        hangs is replaced after at least ten seconds, and at least three times the slowest batch so far.
 
         Args:
             loss_of: a function of the model and a batch that returns the loss, or ``(loss, anything)``. Workers get a
@@ -112,7 +137,8 @@ class WorkerPool(AbstractPool):
             weight: returns the weight of a batch, such as its number of examples. It runs in this process.
             prefetch: draw the next step's batches while the workers compute. A ``break`` then drops them, and so does
                 resuming from a loader's state that was saved in the loop.
-            timeout: seconds for each step; None for no limit.
+            timeout: seconds for each step; None for no limit. If this process is stopped for more than two seconds, as
+                by Ctrl-Z or a debugger, that time does not count.
 
         Raises:
             InvalidArgumentError: an argument is invalid or does not pickle, another loop is open, or `loss_of` has

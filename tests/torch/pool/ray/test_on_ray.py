@@ -12,7 +12,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.targets.ray.client.session import stamp_seen
-from tests.manual import ROOT, block
+from tests.manual import ROOT, block, sides_of
 from tests.support import TIMEOUT
 
 torch = pytest.importorskip("torch")
@@ -20,14 +20,66 @@ gqt = pytest.importorskip("gradquorum.torch")
 PlainLoop = pytest.importorskip("tests.torch.pool.plain_loop").PlainLoop
 pytestmark = [pytest.mark.ray, pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled")]
 
+RESUMING_PROGRAM = """
+import os
+import torch
+from torch import nn
+import gradquorum as gq
+from gradquorum.ray import Target
 
-def test_program_on_the_page_trains_and_resumes(ray_cluster, ray_pool, tmp_path, monkeypatch, capsys):
+NUM_NODES = 2
+CORES_PER_NODE = 1
+
+
+def loss_of(model, batch):
+    users, items = batch
+    scores = (model.user(users) * model.item(items)).sum(1)
+    return (scores - (users + items) % 2).square().mean()
+
+
+model = nn.ModuleDict({name: nn.Embedding(100, 8, sparse=True) for name in ("user", "item")})
+optimizer = gq.torch.optim.Adagrad(model.parameters(), 0.5)
+saved = {"epoch": 0, "step": 0}
+if os.path.exists("checkpoint.pt"):
+    saved = torch.load("checkpoint.pt")
+    model.load_state_dict(saved["model"])
+    optimizer.load_state_dict(saved["optimizer"])
+
+with gq.torch.WorkerPool(
+    model,
+    num_workers=NUM_NODES,
+    threads_per_worker=CORES_PER_NODE,
+    batches_per_step=NUM_NODES,
+    target=Target(num_shards=NUM_NODES),
+    optimizer=optimizer,
+) as pool:
+    pool.step = saved["step"]
+    for epoch in range(saved["epoch"], 4):
+        for step in pool.backward(loss_of, torch.randint(100, (40, 2, 512))):
+            optimizer.step()  # steps the tables on the shards
+        print(f"epoch {epoch}: loss {step.loss:.3f}")
+        with pool.gathered():  # the tables come into this process
+            states = {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
+            torch.save({"epoch": epoch + 1, "step": pool.step, **states}, "checkpoint.tmp")
+        os.replace("checkpoint.tmp", "checkpoint.pt")
+"""
+
+
+def test_program_on_the_page_trains_with_the_change_for_ray(ray_cluster, capsys):
+    before, after = sides_of(block("pool-on-ray"))
+    assert block("pool").count(before) == 1
+    exec(block("pool").replace(before, after), {"__name__": "__main__"})
+    first, *_, last = map(float, re.findall(r"loss (\S+)", capsys.readouterr().out))
+    assert last < min(first, 0.1)
+
+
+def test_program_that_saves_gathered_tables_resumes(ray_cluster, ray_pool, tmp_path, monkeypatch, capsys):
     def replace_and_die(*paths, replace=os.replace):
         replace(*paths)
         if paths[1] == "checkpoint.pt" and torch.load(paths[1])["epoch"] == 3:
             raise KeyboardInterrupt
 
-    program = block("cluster")
+    program = RESUMING_PROGRAM
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(os, "replace", replace_and_die)
     with pytest.raises(KeyboardInterrupt):
