@@ -139,6 +139,14 @@ $(OLDEST)/.frameworks: $(OLDEST)/.group-test
 	print(*(one for one in models if isinstance(one, str)), sep="\n")' > $(@D)/models.txt
 	@$(PIP_INSTALL) torch==$(call oldest,torch) ray==$(call oldest,ray) --requirement $(@D)/models.txt && touch $@
 
+# fastai comes without torchvision, which would replace our PyTorch, and without spaCy. Its tables need neither.
+# A later fastprogress would bring a web server.
+$(VENVS:=/.fastai): %/.fastai: %/.package
+	@echo "make: installing fastai into $(@D)"
+	@$(PIP_INSTALL) 'fastcore==2.3.*' fastdownload 'fastprogress==1.0.3' fasttransform matplotlib pandas pyyaml requests scikit-learn
+	@$(PIP_INSTALL) --no-deps 'fastai==2.8.*' && touch $@
+$(addsuffix /.frameworks,$(OLDEST) $(LATEST)): %/.frameworks: %/.fastai
+
 define group_rule
 $(1)/.group-$(2): $(1)/.package pyproject.toml
 	@echo "make: installing the $(2) tools into $$(@D)"
@@ -187,7 +195,8 @@ SLOW_TESTS := $(NO_FRAMEWORK_FOLDERS) -m "not ray and not frameworks and not qui
 FRAMEWORK_TESTS := tests -m frameworks
 SLOW_FRAMEWORK_TESTS := tests -m "frameworks and not quick"
 RAY_TESTS := $(NO_FRAMEWORK_FOLDERS) -m "ray and not frameworks"
-ALL_INSTALLED := $(ALL)/.group-test $(ALL)/.group-frameworks $(ALL)/.group-models $(ALL)/.group-ray $(ALL)/.group-tutorial
+ALL_INSTALLED := $(ALL)/.group-test $(ALL)/.group-frameworks $(ALL)/.group-models $(ALL)/.group-ray $(ALL)/.group-tutorial \
+                 $(ALL)/.fastai
 
 test: test-core test-torch ## the quick tests: the next two
 	@echo "make test: everything passed."

@@ -1,6 +1,6 @@
 """An ordinary PyTorch program with two embedding tables: it learns what each noun of WordNet is a kind of.
 
-`make compare` runs it twice, as docs/run.md explains. The data's licence is at the top of its file:
+`make compare` runs it twice, as docs/tutorial.md explains. The data's licence is at the top of its file:
 WordNet 3.0 Copyright 2006 by Princeton University. All rights reserved.
 """
 

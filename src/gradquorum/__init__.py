@@ -1,7 +1,12 @@
-"""Gather sparse gradients from many workers.
+"""Train with sparse gradients: an accumulator for many workers, and faster PyTorch training.
 
-Workers offer gradients as (indices, values). Stale ones are dropped; a taker waits until enough have arrived and gets
-their mean. Start with `SparseConditionalAccumulator`.
+The accumulator gathers gradients that workers offer as ids and rows. It drops the stale ones, and returns the mean as
+soon as enough have arrived. Start with `SparseConditionalAccumulator`.
+
+Faster PyTorch training steps only those rows of an embedding table that a batch touches. Put ``gradquorum run`` before
+your command, or start with `gradquorum.torch`.
+
+Importing this package imports no framework.
 """
 
 from typing import TYPE_CHECKING

@@ -1,4 +1,4 @@
-"""The tutorial's program learns WordNet however it is run, and its page shows its code and what it prints."""
+"""The tutorial's programs learn WordNet however they are run, and its page shows their code and what they print."""
 
 import contextlib
 import io
@@ -7,6 +7,7 @@ import runpy
 import shutil
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 
 import numpy as np
@@ -14,6 +15,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.targets.ray.local_cluster import confined
+from tests.manual import sides_of
 
 torch = pytest.importorskip("torch")
 pytest.importorskip("tqdm")
@@ -23,6 +25,7 @@ exporting = pytest.importorskip("tests.torch.exporting")
 pytestmark = pytest.mark.skipif(not wordnet.WORDNET.exists(), reason="needs the package wordnet-base")
 
 EXAMPLE = Path(wordnet.__file__)
+PLAIN_EXAMPLE = EXAMPLE.with_name("plain_wordnet.py")
 PAGE = (EXAMPLE.parents[1] / "docs" / "tutorial.md").read_text(encoding="utf-8")
 SHOWN = dict(re.findall(r"^\$ python examples/wordnet.py ?(.*?)\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL))
 """The output on the page, by the arguments of its command."""
@@ -79,9 +82,42 @@ def trained(begin, folder):
 
 
 def test_code_on_the_page_is_the_programs():
-    blocks = re.findall(r"^```python\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
-    assert len(blocks) >= 8
+    loop, *blocks = re.findall(r"^```python\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
+    assert textwrap.indent(loop, "    ") in PLAIN_EXAMPLE.read_text(encoding="utf-8")
+    assert len(blocks) >= 7
     assert [block for block in blocks if f"\n\n{block}\n\n" not in EXAMPLE.read_text(encoding="utf-8")] == []
+
+
+def assert_plain_shown(start, output):
+    """The page leaves out the seconds, and the last digit of the share may differ on another kind of processor."""
+    shown = re.search(rf"^\$ {start} examples/plain_wordnet.py\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)[1]
+    share = re.compile(r"[\d.]+(?=%)")
+    assert share.sub("#", re.sub(r"in [\d.]+ s;", "in ... s;", output)) == share.sub("#", shown)
+    assert float(share.search(output)[0]) == pytest.approx(float(share.search(shown)[0]), abs=0.025)
+
+
+@pytest.mark.parametrize(
+    ("start", "options"),
+    [("gradquorum run", ["-m", "gradquorum", "run"]), pytest.param("python", [], marks=pytest.mark.soak)],
+)
+def test_ordinary_program_prints_what_the_page_shows(start, options):
+    done = subprocess.run([sys.executable, *options, PLAIN_EXAMPLE], capture_output=True, text=True, timeout=500)
+    assert done.returncode == 0, done.stderr
+    assert_plain_shown(start, done.stdout + done.stderr)
+
+
+def test_ordinary_program_with_the_pages_edits_is_quick_and_has_the_same_result(monkeypatch, capsys):
+    code = PLAIN_EXAMPLE.read_text(encoding="utf-8")
+    imports, in_main = re.findall(r"^```diff\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
+    for diff, indent in (imports, ""), (in_main, "    "):
+        before, after = (textwrap.indent(side, indent) for side in sides_of(diff))
+        assert code.count(before) == 1
+        code = code.replace(before, after)
+    monkeypatch.setattr(sys, "argv", ["plain_wordnet.py"])
+    gq.torch.explain(clear=True)
+    exec(code, {"__name__": "__main__", "__doc__": None})
+    assert_plain_shown("python", capsys.readouterr().out)
+    assert [table.num_quick_steps >= 799 for table in gq.torch.explain(clear=True).tables] == [True, True]
 
 
 def test_held_out_pairs_are_not_trained_on_and_false_pairs_are_false(begin):
@@ -171,12 +207,15 @@ def test_training_resumed_on_ray_ends_as_on_one_machine(ray_cluster, begin, trai
 @pytest.mark.parametrize("trains", [False, pytest.param(True, marks=pytest.mark.soak)])
 def test_hashed_tables_are_as_the_page_says(begin, trains):
     _, data = begin()
-    nouns, kinds = (len(ids.unique()) for ids in data.training.T)
-    assert f"| keyed | {nouns:,} | {kinds:,} |" in PAGE
-    nouns, kinds = (hashing.HashedEmbedding(count).num_embeddings for count in (nouns, kinds))
-    low, high = figures_of(re.search(rf"\| hashed into equal memory \| {nouns:,} \| {kinds:,} \|.*", PAGE)[0])
+    columns = [ids.unique() for ids in data.training.T]
+    assert [len(ids) for ids in columns] == [82_113, 16_873]
+    sizes = [hashing.HashedEmbedding(len(ids)).num_embeddings for ids in columns]
+    assert sizes == [110_980, 22_804]
+    for ids, size in zip(columns, sizes, strict=True):
+        num_alone = int(((ids % size).bincount() == 1).sum())
+        assert num_alone / len(ids) == pytest.approx(0.5, abs=0.05)
     if trains:
-        assert low - 0.005 < hashing.trained_auc(data, hashed=True) < high + 0.005
+        assert 0.918 < hashing.trained_auc(data, hashed=True) < 0.929 < figures_of(SHOWN["build/first.pt"])[-1]
 
 
 @pytest.mark.parametrize(

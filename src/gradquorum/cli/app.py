@@ -17,7 +17,18 @@ from gradquorum.launcher import command as launcher
 @click.version_option(__version__, prog_name="gradquorum")
 @click.pass_context
 def gradquorum(context: click.Context) -> None:
-    """Gather sparse gradients from many workers, drop the stale ones, wait for a quorum."""
+    """Train with sparse gradients: an accumulator, and faster PyTorch training.
+
+    The accumulator gathers sparse gradients from many workers, and returns their mean. To see it work:
+
+    \b
+      gradquorum demo
+
+    A PyTorch program with large embedding tables can train faster without an edit:
+
+    \b
+      gradquorum run train.py
+    """  # noqa: D301 (click keeps the lines after a backspace as they are)
     if context.invoked_subcommand is None:
         click.echo(context.get_help())
 

@@ -1,9 +1,19 @@
-"""PyTorch gradients in and out of accumulators, replicas of models on `Parameters`, and micro-batches.
+"""Faster PyTorch training for models with large embedding tables, and the accumulator for PyTorch's gradients.
 
-`import gradquorum.torch as gqt` loads PyTorch; `import gradquorum` does not.
+To train faster:
 
-The accumulators themselves accept tensors and sparse COO gradients in place of arrays. The functions here also accept
-parameters, and return tensors.
+* `enable` speeds up PyTorch's own optimizers, as ``gradquorum run`` does. `explain` says what was sped up.
+* `sparsify` and the optimizers of `optim` do the same for one model.
+* `KeyedEmbedding` is a table without a size, and `freeze` prepares it for export.
+* `WorkerPool` computes the gradients of your loop on many workers.
+
+To build on the accumulator:
+
+* `apply_grad` and `take_grad` move gradients in and out of it. They accept parameters, and return tensors.
+* `MicroBatchAccumulator` makes one step of several batches.
+* `make_parameters` and `make_replica` let workers share a model through `gradquorum.Parameters`.
+
+``import gradquorum.torch`` loads PyTorch; ``import gradquorum`` does not.
 """
 
 import typing as _typing

@@ -5,6 +5,7 @@ import warnings
 import pytest
 
 import gradquorum as gq
+from tests.manual import block
 
 torch = pytest.importorskip("torch")
 is_waiting = pytest.importorskip("tests.torch.weights.programs").is_waiting
@@ -186,3 +187,34 @@ def test_transformers_trainer_on_a_model_with_a_bag(tmp_path, waited):
         results.append((trainer.train().training_loss, trainer.evaluate(EXAMPLES)["eval_loss"], model.state_dict()))
     torch.testing.assert_close(*results)
     assert waited == [False, *[True] * 7] * 2
+
+
+def training_arguments(folder):
+    """Return arguments for transformers in which no setting of the optimizer is PyTorch's default."""
+    settings = {"learning_rate": 0.05, "adam_beta1": 0.8, "adam_beta2": 0.9, "adam_epsilon": 1e-4, "weight_decay": 0.1}
+    quiet = {"report_to": [], "disable_tqdm": True, "save_strategy": "no"}
+    transformers = pytest.importorskip("transformers")
+    return transformers.TrainingArguments(folder, num_train_epochs=1, use_cpu=True, **settings, **quiet)
+
+
+@pytest.mark.parametrize("optim", [gqt.optim, torch.optim], ids=["ours", "pytorchs"])
+def test_transformers_trainer_given_a_class_drops_the_settings_of_its_arguments(optim, tmp_path):
+    """The manual warns of this."""
+    transformers = pytest.importorskip("transformers")
+    arguments = training_arguments(tmp_path)
+    trainer = transformers.Trainer(Classifier(), arguments, optimizer_cls_and_kwargs=(optim.AdamW, {}))
+    trainer.create_optimizer()
+    group = trainer.optimizer.param_groups[0]
+    assert (group["lr"], group["betas"], group["eps"], group["weight_decay"]) == (1e-3, (0.9, 0.999), 1e-8, 0.1)
+
+
+def test_manuals_recipe_for_transformers_trains_as_its_own_optimizer_does(tmp_path, waited):
+    transformers = pytest.importorskip("transformers")
+    plain = transformers.Trainer(Classifier(), training_arguments(tmp_path), train_dataset=EXAMPLES)
+    plain.train()
+    names = {"Trainer": transformers.Trainer, "args": training_arguments(tmp_path), "data": EXAMPLES}
+    names["model"] = Classifier()
+    exec(block("optimizers-transformers"), names)
+    names["trainer"].train()
+    assert waited == [False, *[True] * 7]
+    torch.testing.assert_close(names["model"].state_dict(), plain.model.state_dict())

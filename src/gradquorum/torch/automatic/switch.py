@@ -111,8 +111,16 @@ def enable(*, defer: bool = True, quiet: bool = False) -> AbstractContextManager
     """Let PyTorch's own optimizers step large embedding tables at the cost of the touched rows, in this process.
 
     This covers `Adam`, `AdamW`, `Adagrad`, `SGD` and `SparseAdam` of `torch.optim`, whoever has made them and when.
-    Tables are found at their first step. The results stay the same up to rounding, and an optimizer without a large
-    table keeps its bits. `explain` says what has happened. Calling this again does no harm.
+    Tables are found at their first step. The results stay the same up to rounding, and an optimizer without a table of
+    32,768 numbers on the CPU keeps its bits. `explain` says what has happened. Calling this again does no harm.
+
+    In rare cases a program can tell the difference, also under ``gradquorum run``:
+
+    * A table's weight and its gradient are of subclasses, which `type` shows.
+    * Compiling, scripting or `disable` can raise while another thread uses a table. So can a thread that joins the
+      table's training late.
+    * A table cannot become plain for a full graph while a profiler, or a hook on its gradient accumulator, holds it.
+    * In a graph from before `disable`, `autograd.grad` and ``backward(inputs=...)`` do not reach the table.
 
     Args:
         defer: False keeps all rows up to date, for code that reads a table's memory behind PyTorch's back.

@@ -33,7 +33,10 @@ def fuse(model: M) -> M:
 
     PyTorch's gradient has a row for each occurrence of an id. This one has ascending, distinct ids, so the optimizer or
     an apply need not merge it. Classes, parameters, `state_dict` and outputs stay as they are; gradients differ by
-    rounding. Copies of the model, and the workers of a pool, are fused too.
+    rounding. Copies and pickles of the model are fused too.
+
+    Our optimizers merge quickly themselves, so in one process the whole step may gain or lose: time it both ways. The
+    workers of a pool always fuse their copy, so with a pool you need not call this.
 
     These are left to PyTorch: other devices than the CPU, other dtypes than float32 and float64, `max_norm`,
     `scale_grad_by_freq`, `per_sample_weights` that need a gradient, nested tensors, a subclass with a `forward` of its

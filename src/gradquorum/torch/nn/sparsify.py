@@ -28,10 +28,19 @@ def sparsify(model: M, *, defer: bool = True) -> M:
     The results stay PyTorch's, up to rounding. The weight of each `torch.nn.Embedding` and `EmbeddingBag` stays the
     same object, so the optimizer may be made before or after. A lookup's gradient holds only its rows, though `.grad`
     looks as it did. Under `Adam` and `AdamW` of `gradquorum.torch.optim`, rows without a gradient wait, and catch up
-    when they are needed. Any other use of a weight works as before. ``docs/optimizers.md`` says which uses are slow.
+    when they are needed. Any other use of a weight works as before, but may cost a pass over the table.
 
-    Only float32 and float64 tables on the CPU with at least 262,144 numbers are changed. A deep copy of the model is
-    sparsified too; a pickle or a `state_dict` has plain tensors.
+    These uses stay quick:
+
+    * Lookups by `nn.Embedding`, `nn.EmbeddingBag`, their functions, ``weight[ids]`` or `index_select`. The only slow
+      option is `scale_grad_by_freq`. Lookups without `max_norm` do not change the rounding of later steps.
+    * Evaluation. Once about a table's worth of rows has been looked up since the last step, lookups read a current
+      copy of the table. The next step frees that copy.
+    * Assignments to rows, such as ``weight.data[0] = 0``.
+    * On `.grad`: clipping, scaling, ``grad[ids] = 0``, and its `norm`, `sum`, `mean`, `min` and `max`.
+
+    Only float32 and float64 tables on the CPU with at least 262,144 numbers are changed. At level INFO, the log names
+    tables of another kind. A deep copy of the model is sparsified too; a pickle or a `state_dict` has plain tensors.
 
     Args:
         model: any module, or one parameter that is a table. Call this before wrapping the model in

@@ -6,7 +6,11 @@ from PyTorch's by rounding only. All other names and submodules, such as `RMSpro
 `torch.optim`.
 
 The kernels cover contiguous float32 and float64 parameters on the CPU, with dense gradients or sparse ones, coalesced
-or not. All other parameters, and options such as momentum, are left to PyTorch's own code.
+or not. All other parameters, and options such as momentum, are left to PyTorch's own code. So `weight_decay` of
+`SGD` and `Adagrad` means what it means in PyTorch, and is refused where PyTorch refuses it.
+
+A step is refused if a gradient has an id outside its table, or if a loaded state has the wrong shape. No parameter has
+changed then.
 
 All but `Adam` and `AdamW` also step keyed tables, such as that of `gradquorum.torch.KeyedEmbedding`. Their
 `state_dict` then has `ids`.

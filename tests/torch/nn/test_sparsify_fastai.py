@@ -1,0 +1,55 @@
+"""The manual's recipe for fastai steps only the touched rows, and ends with the model that fastai and PyTorch give.
+
+fastai patches PyTorch's classes when it is imported, so it runs in a process of its own.
+"""
+
+import importlib.util
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.manual import block, sides_of
+
+torch = pytest.importorskip("torch")
+pytestmark = pytest.mark.skipif(not importlib.util.find_spec("fastai"), reason="needs fastai, which make installs")
+
+PROGRAM = """
+import sys
+import pandas as pd, torch
+from fastai.collab import CollabDataLoaders, load_learner, set_seed
+from gradquorum.torch import explain
+
+torch.manual_seed(0)
+ids = (6000 ** torch.rand(2, 800)).long().numpy() - 1
+users, items = (pd.Categorical(one, categories=range(6000)) for one in ids)
+ratings = pd.DataFrame({"user": users, "item": items, "rating": (1 + ids.sum(0) % 5).astype("float32")})
+
+results = []
+for code in sys.argv[1:]:
+    set_seed(0)
+    names = {"loaders": CollabDataLoaders.from_df(ratings, seed=0, device="cpu")}
+    exec(code, names)
+    steps = {table.name: (table.num_steps, table.num_quick_steps) for table in explain(clear=True).tables}
+    names["learner"].export()
+    results.append((steps, load_learner("export.pkl").model.state_dict()))
+torch.save(results, "results.pt")
+"""
+
+
+def test_recipe_is_quick_and_agrees_with_fastais_adam_and_with_pytorchs(tmp_path):
+    as_written, recipe = sides_of(block("optimizers-fastai"))
+    with_pytorch = recipe.replace("opt=optim.", "opt=torch.optim.").replace("sparsify(learner.model)", "")
+    command = [sys.executable, "-c", PROGRAM, as_written, with_pytorch, recipe]
+    environment = {**os.environ, "OMP_NUM_THREADS": "1"}
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=500)
+    if "cannot import name 'script' from 'torch.jit'" in done.stderr and not hasattr(torch.jit, "script"):
+        pytest.xfail("fastai itself cannot be imported without TorchScript, as the manual says")
+    assert done.returncode == 0, done.stderr
+
+    *others, (steps, model) = torch.load(tmp_path / "results.pt")
+    assert steps == {"u_weight.weight": (20, 19), "i_weight.weight": (20, 19)}  # A first step goes over all rows.
+    for other_steps, other_model in others:
+        assert other_steps == {}
+        torch.testing.assert_close(model, other_model, rtol=0, atol=1e-6)
