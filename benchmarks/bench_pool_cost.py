@@ -24,7 +24,7 @@ def run(options: Options) -> Report:
     if sys.platform != "linux" or importlib.util.find_spec("torch") is None:
         report.text.append("left out: it needs Linux and PyTorch; make bench RIVALS=1 installs it\n")
         return report
-    runs = {"two workers": (speed_figures, 5, ["--speed", "dlrm", "gru"]), "one machine": (cost_figures, 3, MODELS)}
+    runs = {"two workers": (speed_figures, 5, ["--speed", "gru"]), "one machine": (cost_figures, 3, MODELS)}
     if importlib.util.find_spec("ray") is None:
         report.text.append("Ray is left out: it is not installed\n")
     else:

@@ -21,17 +21,20 @@ from benchmarks.trainers.programs import NUM_ROWS, PROGRAMS
 
 WAYS = PLAIN, TUNED, OURS = "as written", "tuned", "ours"
 HUGE_PAGES = "THP_MEM_ALLOC_ENABLE"
+REUSED_BYTES = 32 << 20
+"""glibc reuses freed blocks up to this size, so a smaller table may be quicker without huge pages."""
 TOLERANCE = 1e-3
 """Results agree if they differ by no more than this, relatively."""
 
 
-def train(library: str, num_rows: int, num_steps: int, way: str) -> dict[str, Any]:
+def train(library: str, num_rows: int, num_steps: int, way: str, *, huge_pages: bool = False) -> dict[str, Any]:
     """Run one training in a process and a folder of its own. Return what it has measured, and our closing report."""
     words = ["-m", "benchmarks.trainers", library, str(num_rows), str(num_steps)]
     variables = {name: os.environ[name] for name in os.environ.keys() - {HUGE_PAGES, "PYTHONDONTWRITEBYTECODE"}}
     variables |= {"PYTHONPATH": str(environment.ROOT), "PYTHONHASHSEED": "0"}
     if way == TUNED:
         words.append("--fused")
+    if huge_pages:
         variables[HUGE_PAGES] = "1"
     if way == OURS:
         words = ["-m", "gradquorum", "run", *words]
@@ -50,7 +53,10 @@ def train(library: str, num_rows: int, num_steps: int, way: str) -> dict[str, An
 def compare(library: str, num_rows: int, num_steps: int) -> dict[str, Any]:
     """Return the sizes of a training, and its run in each way."""
     program = PROGRAMS[library]
-    runs = {way: train(library, num_rows, num_steps, way) for way in WAYS}
+    runs = {way: train(library, num_rows, num_steps, way, huge_pages=way == TUNED) for way in WAYS}
+    if 4 * num_rows * program.width < REUSED_BYTES:
+        other = train(library, num_rows, num_steps, TUNED)
+        runs[TUNED] = min(runs[TUNED], other, key=lambda run: run["seconds"])
     name = f"{library} {runs[PLAIN]['version']}, {program.model}"
     times = ", ".join(f"{way} {run['seconds']:.1f} s" for way, run in runs.items())
     print(f"{name}, {num_rows:,} rows: {times}\n{runs[OURS]['report']}", flush=True)

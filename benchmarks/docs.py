@@ -27,7 +27,7 @@ RENEWED_ALONE = {
 }
 """The questions that can be run without the others, each with the file of its results. All others are in `ROUNDS`."""
 _RESULTS = (*RENEWED_ALONE.values(), ROUNDS)
-BEGIN, END = "<!-- figures of make bench: begin -->", "<!-- figures of make bench: end -->"
+BEGIN, END = "<!-- figures of make bench: {} -->", "<!-- end of figures -->"
 SECTIONS = {
     "Whole trainings": "trainers",
     "Dense tables with Adam": "dense_adam",
@@ -41,7 +41,7 @@ SECTIONS = {
     "Ray": "ray",
     "Micro-batches": "micro_batches",
 }
-"""The headings of the summary, to which other pages link, and the question under each."""
+"""The headings of the summary, and the question under each."""
 _PICTURES = {
     "dense_adam": ["![The time of a step against the rows of its table](rows.svg)\n"],
     "step": ["![A step by phase](steps.svg)\n", "![Loss against time](losses.svg)\n"],
@@ -62,32 +62,33 @@ def missing(questions: Collection[str]) -> list[str]:
     return lines
 
 
-def replace_between_marks(text: str, figures: str, where: str) -> str:
-    """Return the text with what is between the marks replaced.
+def replace_between_marks(text: str, name: str, figures: str, where: str) -> str:
+    """Return the text with new figures between the mark that has this name and the next end mark.
 
     Raises:
-        ValueError: not each mark is there once, in order.
+        ValueError: the named mark is not there once, or no end mark follows it.
     """
-    if text.count(BEGIN) != 1 or text.count(END) != 1 or text.index(BEGIN) > text.index(END):
-        raise ValueError(f"{where}: expected one line {BEGIN} and below it one line {END}")
-    before, after = text.split(BEGIN)[0], text.split(END)[1]
-    return f"{before}{BEGIN}\n\n{figures.strip()}\n\n{END}{after}"
+    begin = BEGIN.format(name)
+    before, _, rest = text.partition(begin)
+    old, end, after = rest.partition(END)
+    if not end or begin in rest or "<!--" in old:
+        raise ValueError(f"{where}: expected one line {begin} and below it one line {END}")
+    return f"{before}{begin}\n\n{figures.strip()}\n\n{END}{after}"
 
 
 def summary(result: dict[str, Any]) -> str:
     """Return all figures of a run, given as it is written to JSON."""
-    return "\n".join(_section(result, heading) for heading, question in SECTIONS.items() if _figures(result, question))
+    asked = {heading: question for heading, question in SECTIONS.items() if _figures(result, question)}
+    return "\n".join(f"### {heading}\n\n{_tables(result, question)}" for heading, question in asked.items())
 
 
-def _section(result: dict[str, Any], heading: str) -> str:
-    question = SECTIONS[heading]
+def _tables(result: dict[str, Any], question: str) -> str:
     figures = _figures(result, question)
     if question == "trainers":
-        details = bench_trainers.details(_data(result, question)["trainings"])
-        return f"### {heading}\n\n{figures_tables(figures)}\n{details}"
+        return f"{figures_tables(figures)}\n{bench_trainers.details(_data(result, question)['trainings'])}"
     if question == "shapes":
-        return f"### {heading}\n\n{figures_tables(figures, 'shape')}\n{_best_others(result)}"
-    return f"### {heading}\n\n{figures_tables(figures, 'our speed against')}"
+        return f"{figures_tables(figures, 'shape')}\n{_best_others(result)}"
+    return figures_tables(figures, "our speed against")
 
 
 def stored() -> dict[str, Any]:
@@ -97,27 +98,32 @@ def stored() -> dict[str, Any]:
 
 def pages(runs: dict[str, Any]) -> dict[str, str]:
     """Return, by path, the text of each page with the figures of the runs in it."""
-    parts = []
+    by_mark = {"scaling": scaling.describe(runs, scaling.Node())}
     headings_by_source: dict[str, list[str]] = {}
     for heading, question in SECTIONS.items():
         run = runs.get(RENEWED_ALONE.get(question, ROUNDS))
         if run is None:  # A question that has never run must not keep the others from being written.
             continue
-        parts += [_section(run, heading), *_PICTURES.get(question, [])]
+        by_mark[question] = "\n".join([_tables(run, question), *_PICTURES.get(question, [])])
         headings_by_source.setdefault(_source(run), []).append(heading)
-    parts.append("### Machine and versions\n")
-    for source, headings in headings_by_source.items():
-        if len(headings_by_source) == 1:
-            parts.append(source)
-        else:
-            parts.append(f"* **{'; '.join(headings)}.** {source}")
-    dense = _figures(runs[DENSE_ADAM], "dense_adam")
-    figures = {
-        "README.md": readme.describe(dense, _figures(runs[STEPS], "step"), runs[STEPS]["environment"]),
-        "docs/benchmarks.md": "\n".join(parts),
-        "docs/ray.md": scaling.describe(runs, scaling.Node()),
-    }
-    return {path: replace_between_marks((ROOT / path).read_text(), new, path) for path, new in figures.items()}
+    by_mark["machine"] = _sources(headings_by_source)
+    trainers = runs[RENEWED_ALONE["trainers"]]
+    headline = readme.describe(_data(trainers, "trainers")["trainings"], trainers["environment"])
+    marks_by_page = {"README.md": {"trainers": headline}, "docs/benchmarks.md": by_mark}
+    return {path: _filled(path, figures) for path, figures in marks_by_page.items()}
+
+
+def _filled(path: str, figures_by_mark: dict[str, str]) -> str:
+    text = (ROOT / path).read_text()
+    for name, figures in figures_by_mark.items():
+        text = replace_between_marks(text, name, figures, path)
+    return text
+
+
+def _sources(headings_by_source: dict[str, list[str]]) -> str:
+    if len(headings_by_source) == 1:
+        return next(iter(headings_by_source))
+    return "\n".join(f"* **{'; '.join(headings)}.** {source}" for source, headings in headings_by_source.items())
 
 
 def write(result: dict[str, Any]) -> list[str]:

@@ -84,17 +84,20 @@ def test_cases_expect_the_same_gradients_every_time():
             assert bool(np.all(ids[1:] > ids[:-1])) == case.unique
 
 
+ONE, OTHER = map(docs.BEGIN.format, ["one", "other"])
+
+
 def test_replace_between_marks_expect_only_what_is_between_them_new():
-    text = f"above\n{docs.BEGIN}\nold\n{docs.END}\nbelow\n"
-    new = docs.replace_between_marks(text, "\nnew\n", "x.md")
-    assert new == f"above\n{docs.BEGIN}\n\nnew\n\n{docs.END}\nbelow\n"
-    assert docs.replace_between_marks(new, "new", "x.md") == new
+    text = f"above\n{ONE}\nold\n{docs.END}\n{OTHER}\nkept\n{docs.END}\n"
+    new = docs.replace_between_marks(text, "one", "\nnew\n", "x.md")
+    assert new == f"above\n{ONE}\n\nnew\n\n{docs.END}\n{OTHER}\nkept\n{docs.END}\n"
+    assert docs.replace_between_marks(new, "one", "new", "x.md") == new
 
 
-@pytest.mark.parametrize("text", ["", docs.BEGIN, f"{docs.END}\n{docs.BEGIN}", f"{docs.BEGIN}{docs.END}{docs.END}"])
+@pytest.mark.parametrize("text", ["", ONE, docs.END + ONE, ONE + OTHER + docs.END, 2 * (ONE + docs.END)])
 def test_replace_between_marks_when_they_are_not_there_expect_error(text):
     with pytest.raises(ValueError, match=r"x\.md: expected one line"):
-        docs.replace_between_marks(text, "new", "x.md")
+        docs.replace_between_marks(text, "one", "new", "x.md")
 
 
 def test_summary_expect_a_section_for_every_question():
@@ -107,9 +110,7 @@ def test_pages_expect_the_figures_of_the_latest_run():
         QUESTIONS
     )
     pages = docs.pages(runs)
-    assert pages == {
-        path: (docs.ROOT / path).read_text() for path in ("README.md", "docs/benchmarks.md", "docs/ray.md")
-    }
+    assert pages == {path: (docs.ROOT / path).read_text() for path in ("README.md", "docs/benchmarks.md")}
 
 
 def test_pages_when_all_figures_are_from_one_run_expect_it_named_once():
