@@ -1,4 +1,4 @@
-"""Whoever gives `Parameters` a folder gets the training back, on every target (docs/parameters.md#checkpoints)."""
+"""Whoever gives `Parameters` a folder gets the training back, on every target (docs/checkpoints.md#parameters)."""
 
 import errno
 import gc

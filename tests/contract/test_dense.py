@@ -1,4 +1,4 @@
-"""The dense sibling (docs/guarantees.md, "Dense gradients")."""
+"""The dense sibling (docs/accumulator.md, "Dense gradients")."""
 
 import numpy as np
 import pytest

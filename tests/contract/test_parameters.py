@@ -1,4 +1,4 @@
-"""`Parameters` on every target: lookups, updates, going back, closing (docs/parameters.md)."""
+"""`Parameters` on every target: lookups, updates, going back, closing (docs/training.md#parameters)."""
 
 import pickle
 import signal

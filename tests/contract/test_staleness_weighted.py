@@ -1,4 +1,4 @@
-"""Late gradients that are weighted by their lag: the formulas of docs/staleness.md."""
+"""Late gradients that are weighted by their lag: the formulas in the docstring of `Weighted`."""
 
 import math
 

@@ -1,4 +1,4 @@
-"""The three offers of the README do what it says."""
+"""The change that the README shows does what it says, also under a pool."""
 
 import pytest
 
@@ -8,6 +8,24 @@ from tests.manual import block, sides_of
 torch = pytest.importorskip("torch")
 is_waiting = pytest.importorskip("tests.torch.weights.programs").is_waiting
 pytestmark = pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled")
+
+LOOP = """
+for users, items, ratings in loader:
+    optimizer.zero_grad()
+    mse_loss(model(users, items), ratings).backward()
+    optimizer.step()
+"""
+POOL = """
+import gradquorum as gq
+
+def loss_of(model, batch):
+    users, items, ratings = batch
+    return mse_loss(model(users, items), ratings)
+
+with gq.torch.WorkerPool(model, num_workers=2, batches_per_step=2) as pool:
+    for step in pool.backward(loss_of, loader):
+        optimizer.step()
+"""
 
 
 def trained(optimizer_code, loop_code, batch_size):
@@ -30,23 +48,14 @@ def trained(optimizer_code, loop_code, batch_size):
 
 def test_import_and_sparsify_give_the_same_model_without_stepping_every_row():
     their_optimizer, our_optimizer = sides_of(block("readme-import"))
-    loop, _ = sides_of(block("readme-pool"))
-    before, after = trained(their_optimizer, loop, 16)["model"], trained(our_optimizer, loop, 16)["model"]
+    before, after = trained(their_optimizer, LOOP, 16)["model"], trained(our_optimizer, LOOP, 16)["model"]
     assert is_waiting(after.user.weight) and is_waiting(after.item.weight)
     torch.testing.assert_close(after.state_dict(), before.state_dict())
 
 
 def test_import_and_pool_train_as_the_program_before_them():
-    (their_optimizer, our_optimizer), (loop, pool) = sides_of(block("readme-import")), sides_of(block("readme-pool"))
-    before, after = trained(their_optimizer, loop, 16), trained(our_optimizer, pool, 8)
+    their_optimizer, our_optimizer = sides_of(block("readme-import"))
+    before, after = trained(their_optimizer, LOOP, 16), trained(our_optimizer, POOL, 8)
     assert (type(before["optimizer"]), type(after["optimizer"])) == (torch.optim.AdamW, gq.torch.optim.AdamW)
     assert after["pool"].step == 4
     torch.testing.assert_close(after["model"].state_dict(), before["model"].state_dict())
-
-
-def test_strings_get_rows_of_their_own_when_they_are_trained():
-    exec(block("readme-keyed"), names := {"gq": gq, "torch": torch})
-    assert (names["rows"].shape, len(names["users"])) == ((2, 64), 0)
-    names["rows"].sum().backward()
-    gq.torch.optim.SGD(names["users"].parameters()).step()
-    assert len(names["users"]) == 2

@@ -328,6 +328,7 @@ class Parameters:
 
         The group's open, deferred and undelivered rounds are discarded; workers' loops go on from the restored step.
         Only names, shapes, dtypes and kinds of optimizer must match, so learning rates may differ.
+        The load needs extra memory for one file of 64 MB, and one bit for each row.
 
         Raises:
             InvalidArgumentError: the checkpoint is damaged, foreign or of other tables, or this handle only reads.

@@ -1,4 +1,4 @@
-"""A server's handle works in a forked child, whose end disturbs nothing (docs/processes.md, "Child processes")."""
+"""A server's handle works in a forked child, whose end disturbs nothing (docs/targets.md)."""
 
 import multiprocessing
 import subprocess

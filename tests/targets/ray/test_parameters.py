@@ -1,4 +1,4 @@
-"""What only `Parameters` on Ray have: shards, makers that come and go, and actors that die (docs/ray.md)."""
+"""What only `Parameters` on Ray have: shards, makers that come and go, and actors that die (docs/targets.md#ray)."""
 
 import collections
 import gc
