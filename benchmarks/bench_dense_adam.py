@@ -62,10 +62,6 @@ def _columns(name: str, seconds: dict[str, list[float]]) -> tuple[str, dict[str,
 
 def draw(data: dict[str, dict[str, list[float]]], path: str) -> str:
     """Draw the time of a step against the rows of its table."""
-    labels = {
-        PLAIN: "PyTorch as written",
-        FUSED: "PyTorch tuned: fused=True, huge pages if quicker",
-        SPARSIFY: "gradquorum",
-    }
+    labels = {PLAIN: "PyTorch as written", FUSED: "PyTorch tuned: fused=True, huge pages", SPARSIFY: "gradquorum"}
     lines = {label: [1e3 * np.median(data[name][way]) for name in CURVE] for way, label in labels.items()}
     return plot.draw_rows(list(CURVE.values()), lines, path)

@@ -299,7 +299,7 @@ def test_change_that_the_manual_shows_trains(v1, tf_cluster):
             np.testing.assert_allclose(session.run(names["table"]), [-(6**-0.5), -2 / 3], rtol=1e-5)
 
 
-def test_import_that_the_readme_changes_gives_our_class_for_tensorflows(v1):
+def test_import_that_the_readme_changes_gives_our_class_for_tensorflows(v1, gqtf):
     before, after = {}, {}
     for code, names in zip(manual.sides_of(manual.block("readme-tensorflow")), (before, after), strict=True):
         exec(code, names)
