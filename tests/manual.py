@@ -5,6 +5,7 @@ needs more, such as a cluster or the names of another program, has the line ``<!
 that runs it gets it from `block`.
 """
 
+import doctest
 import re
 from pathlib import Path
 from typing import NamedTuple
@@ -24,6 +25,13 @@ class Block(NamedTuple):
     code: str
     output: str
     """What the page says that it prints: a block without a language right below it."""
+
+
+class ExampleRunner(doctest.DocTestRunner):
+    """Lets an example's exception through, so that one which this system refuses is skipped."""
+
+    def report_unexpected_exception(self, out, test, example, exc_info):
+        raise exc_info[1]
 
 
 def blocks_of(page):

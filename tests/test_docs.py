@@ -35,7 +35,7 @@ def run_page(page, capsys):
     for block in unnamed_blocks_of(page):
         if block.code.startswith(">>>"):
             test = doctest.DocTestParser().get_doctest(block.code, names, page.name, None, 0)
-            assert not doctest.DocTestRunner(verbose=False).run(test, clear_globs=False).failed
+            assert not manual.ExampleRunner(verbose=False).run(test, clear_globs=False).failed
             names = test.globs
         else:
             exec(block.code, names)

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import gradquorum as gq
+from tests.manual import ExampleRunner
 
 PACKAGE = Path(gq.__file__).parent
 ADAPTERS = ("torch", "jax", "tensorflow")
@@ -35,15 +36,10 @@ def test_examples_are_found():
     assert len(EXAMPLES) >= 40
 
 
-class Runner(doctest.DocTestRunner):
-    def report_unexpected_exception(self, out, test, example, exc_info):
-        raise exc_info[1]  # So an example that this system refuses is skipped.
-
-
 @pytest.mark.parametrize(("module", "text"), EXAMPLES)
 def test_example_prints_what_it_says(module, text):
     if (part := f"{module}.".split(".")[1]) in ADAPTERS:
         pytest.importorskip(part)
     names = dict(vars(importlib.import_module(module)))
-    runner = Runner(optionflags=doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE)
+    runner = ExampleRunner(optionflags=doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE)
     assert runner.run(doctest.DocTestParser().get_doctest(text, names, module, None, 0)).failed == 0
