@@ -14,6 +14,7 @@ import tracemalloc
 import pytest
 
 import gradquorum as gq
+from gradquorum.core.system.support import is_linux
 
 torch = pytest.importorskip("torch")
 torchscript = pytest.importorskip("tests.torch.torchscript")
@@ -364,6 +365,8 @@ def test_grad_scaler_unscales_and_skips_an_overflow(fused):
 
 @pytest.fixture
 def process_group(monkeypatch):
+    if not is_linux():
+        pytest.skip("this store and the name of the loopback interface are Linux's")
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
     yield
@@ -384,7 +387,9 @@ TOOLS = {
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning", "ignore:The .grad attribute")
 @pytest.mark.parametrize("wrap", TOOLS.values(), ids=TOOLS)
-def test_tools_of_pytorch_see_current_rows(wrap, process_group):
+def test_tools_of_pytorch_see_current_rows(wrap, request):
+    if wrap in (TOOLS["DistributedDataParallel"], TOOLS["bucket views"]):
+        request.getfixturevalue("process_group")
     results = []
     for is_ours in True, False:
         model, optimizer = trained(is_ours)
@@ -479,7 +484,10 @@ def from_mapped_file(path):
     return torch.load(path, mmap=True)["table.weight"]
 
 
-@pytest.mark.parametrize("load", [from_another_table, from_safetensors, from_mapped_file])
+@pytest.mark.parametrize(
+    "load",
+    [from_another_table, *(pytest.param(one, marks=pytest.mark.linux) for one in (from_safetensors, from_mapped_file))],
+)
 def test_rows_of_a_pretrained_table_wait_once_nobody_else_sees_them(load, tmp_path):
     vectors = load(tmp_path / "file")
     table = gqt.sparsify(nn.Embedding.from_pretrained(vectors, freeze=False))
