@@ -57,13 +57,6 @@ else:
     new_lock, new_rlock = threading.Lock, threading.RLock
 
 
-def guarded(lock: AnyLock) -> AnyLock:
-    """Return another library's lock in a form that Ctrl-C never leaves held. Both forms are the same lock."""
-    if isinstance(lock, _GuardedLock):
-        return lock
-    return _GuardedLock(lock)
-
-
 def try_acquire(lock: AnyLock, seconds: float = 0.0) -> Iterator[bool]:
     """Return an iterator that tries once to acquire a lock.
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import operator
 import pkgutil
 import sys
 import threading
@@ -16,16 +15,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from gradquorum.core.system.locks import guarded
-
 _logger = logging.getLogger("gradquorum")
 _warned: set[str] = set()
 _UNSAFE_SHUTDOWN = "ray.shutdown may end the process while calls are pending"
-_LOCKS_OF_A_CALL = (
-    "runtime_context._runtime_context_lock",
-    "_private.worker.global_worker.lock",
-    "_private.worker.global_worker.function_actor_manager.lock",
-)
 
 
 def _missing(name: str, needed_by: str) -> ImportError:
@@ -96,19 +88,6 @@ def held_unpickling_lock() -> Any:
     if hasattr(lock, "_is_owned") and lock._is_owned():
         return lock
     return None
-
-
-def guard_locks() -> None:
-    """Keep Ctrl-C from leaking the locks that Ray takes in each of our calls, as it can from Python 3.14 on."""
-    if sys.version_info < (3, 14):
-        return
-    for path in _LOCKS_OF_A_CALL:
-        owner_path, _, name = path.rpartition(".")
-        try:  # Nothing is imported here, because Ctrl-C can leak the lock of imports, too.
-            owner = operator.attrgetter(owner_path)(sys.modules["ray"])
-            setattr(owner, name, guarded(getattr(owner, name)))
-        except AttributeError:
-            _optional(f"ray:{path}", "Ctrl-C may block later calls")
 
 
 def wrap_disconnect(wrapper: Callable[[Callable[[], None]], None]) -> None:

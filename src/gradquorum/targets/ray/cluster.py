@@ -8,7 +8,7 @@ from typing import Any
 
 from gradquorum.core.errors import GradQuorumError, UnavailableError
 from gradquorum.core.system.support import require_ray
-from gradquorum.targets.ray._compat import guard_locks, implicit_resources, without_init
+from gradquorum.targets.ray._compat import implicit_resources, without_init
 from gradquorum.targets.ray.shutdown import guard_shutdown, while_connected
 
 PREFIX = "gradquorum:"
@@ -55,7 +55,6 @@ def connected_ray() -> Any:
         except (ConnectionError, RuntimeError) as error:
             raise UnavailableError(f"target='ray': there is no Ray cluster: {error}") from error
     guard_shutdown()
-    guard_locks()
     return ray
 
 

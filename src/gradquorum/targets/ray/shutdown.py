@@ -7,6 +7,7 @@ destroyed (https://github.com/ray-project/ray/pull/19115). A call that comes a l
 from __future__ import annotations
 
 import functools
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -14,6 +15,7 @@ from typing import ParamSpec, TypeVar
 
 from gradquorum.core.errors import UnavailableError
 from gradquorum.core.system.clock import Deadline
+from gradquorum.core.system.signals import HeldSignals
 from gradquorum.targets.ray._compat import hide_core_worker, without_init, wrap_disconnect
 
 P = ParamSpec("P")
@@ -37,6 +39,8 @@ def shut_down_error() -> UnavailableError:
 def while_connected(function: Callable[P, T]) -> Callable[P, T]:
     """Wrap a function that uses Ray briefly. A shutdown waits for it, and later calls raise `UnavailableError`."""
     function = without_init(function)
+    if sys.version_info >= (3, 14):
+        function = _holding_signals(function)
 
     def guarded(*arguments: P.args, **options: P.kwargs) -> T:
         import ray
@@ -55,6 +59,17 @@ def while_connected(function: Callable[P, T]) -> Callable[P, T]:
             _calls.pop(call, None)
 
     return guarded
+
+
+def _holding_signals(function: Callable[P, T]) -> Callable[P, T]:
+    """From Python 3.14 on, Ctrl-C at the start of a ``with`` block can leave a lock held, and Ray takes several."""
+
+    def holding(*arguments: P.args, **options: P.kwargs) -> T:
+        with HeldSignals() as signals:
+            signals.hold()
+            return function(*arguments, **options)
+
+    return holding
 
 
 @functools.cache
