@@ -6,6 +6,7 @@ import gc
 import importlib.util
 import pickle
 import platform
+import signal
 import sys
 import threading
 import time
@@ -218,9 +219,12 @@ def cut_off(call, entry, events=("call",)):
     With the event "c_return" besides, it comes after calls of C functions, too, which count then.
     """
     left, came = [entry], []
+    handler = signal.getsignal(signal.SIGINT)
 
     def interrupt(frame, event, _):
-        if event in events:
+        # From Python 3.14 on, our calls to Ray hold signals back, and no Ctrl-C can come meanwhile.
+        is_held = sys.version_info >= (3, 14) and signal.getsignal(signal.SIGINT) is not handler
+        if event in events and not is_held:
             left[0] -= 1
             if left[0] < 0:
                 sys.setprofile(None)

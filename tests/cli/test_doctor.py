@@ -16,7 +16,8 @@ from tests.support import TIMEOUT
 def doctor(*path):
     """Run it where these folders come first among those that packages are looked for in."""
     command = [sys.executable, "-m", "gradquorum", "doctor"]
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, path))}
+    folders = filter(None, [*map(str, path), os.environ.get("PYTHONPATH")])
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(folders)}
     done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False, env=environment)
     return done, {line.split()[0]: line.split(maxsplit=2)[1:] for line in done.stdout.splitlines()[2:-1]}
 

@@ -98,7 +98,9 @@ with contextlib.ExitStack() as stack:
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
-@pytest.mark.parametrize("house", ["local", "hosted", "process"])
+@pytest.mark.parametrize(
+    "house", ["local", *(pytest.param(one, marks=pytest.mark.linux) for one in ("hosted", "process"))]
+)
 @pytest.mark.slow
 def test_forked_child_that_ends_inside_of_with_blocks_ends_as_it_wants_and_closes_nothing(house):
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", ENDS_INSIDE, house]

@@ -321,3 +321,19 @@ def test_worker_handle_leave_and_with_end_it(acc):
     other = acc.worker(2)
     other.leave()
     assert acc.num_workers == 0
+
+
+def test_timeouts_name_the_step_that_the_chief_has_not_published(make):
+    acc = make.sparse("float32", (2, 1))
+    worker = acc.worker("w")
+    worker.begin()
+    worker.apply_grad([0], [[1.0]])
+    acc.take_grad(1)
+    with pytest.raises(gq.DeadlineExceededError, match="have step 0, need step 1"):
+        acc.wait_published(1, timeout=0)
+    assert not acc.apply_grad([0], [[1.0]], local_step=acc.published_step, worker="w")
+    with pytest.raises(gq.DeadlineExceededError, match=r"step 1 is not published: .* call publish\(\)"):
+        acc.take_grad(1, timeout=0)
+    acc.publish()
+    with pytest.raises(gq.DeadlineExceededError, match=r"since the round began$"):
+        acc.take_grad(1, timeout=0)

@@ -6,6 +6,7 @@ As the `sitecustomize` of `make test-macos`, it makes every Python of that run l
 import importlib
 import importlib.machinery
 import multiprocessing
+import selectors
 import sys
 import types
 
@@ -51,6 +52,7 @@ def remove_unix():
 def be_macos():
     """Remove Linux's names and its files in /proc and /sys, and start children as macOS does."""
     _remove(LINUX_ONLY)
+    selectors.DefaultSelector = selectors.PollSelector  # That module may have chosen epoll already.
     sys.addaudithook(_hide_files)
     sys.meta_path.insert(0, _Renamer())
     default = multiprocessing.context._default_context

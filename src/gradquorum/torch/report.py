@@ -140,7 +140,9 @@ class Ledger:
             return f"it could not be switched on: {self.failure}"
         if self.has_stepped:
             return _NO_TABLE
-        return _NO_STEP if self.is_enabled else "no sparsified table has been stepped, and enable is off"
+        if self.is_enabled:
+            return _NO_STEP
+        return "no sparsified table has been stepped; call sparsify(model) or enable()"
 
     def count_quick_step(self, name: str, shape: tuple[int, ...], num_touched: int) -> None:
         """Note a step on so many rows."""

@@ -9,6 +9,7 @@ from tests.launcher.support import PYTHON, RUN, finish, outcome
 from tests.manual import ROOT
 from tests.torch.automatic import children
 
+WORDNET = Path("/usr/share/wordnet/data.noun").absolute()
 IN_KERNEL = """
 import sys
 from jupyter_client import KernelManager
@@ -95,12 +96,14 @@ def test_enable_reports_without_the_command():
     assert_reports(finish(*PYTHON, "-c", code), *ways)
 
 
-@pytest.mark.skipif(not Path("/usr/share/wordnet/data.noun").exists(), reason="needs wordnet-base")
+@pytest.mark.skipif(not WORDNET.exists(), reason="needs wordnet-base")
 @pytest.mark.parametrize(("num_steps", "least"), [(10, 45), pytest.param(800, 75, marks=pytest.mark.soak)])
 def test_example_gives_the_same_result_under_the_command(num_steps, least):
     example = ROOT / "examples" / "plain_wordnet.py"
     assert "gradquorum" not in example.read_text()
-    plain, ours = (finish(*start, example, f"--steps={num_steps}") for start in (PYTHON, RUN))
+    plain, ours = (finish(*start, example, f"--steps={num_steps}", f"--data={WORDNET}") for start in (PYTHON, RUN))
     expected, share = (float(re.search(r"([\d.]+)%", done.stdout)[1]) for done in (plain, ours))
     assert least < share == pytest.approx(expected, abs=0.02)
     assert ours.stderr.count("on the touched rows only") == 2
+    if num_steps == 800:
+        assert ours.stderr in (ROOT / "README.md").read_text(encoding="utf-8")

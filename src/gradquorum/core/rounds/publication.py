@@ -77,6 +77,8 @@ class Publication:
             raise CancelledError(_CANCELLED)
         if deadline.passed:
             raise DeadlineExceededError(
-                f"wait_published: have {published}, need {step} after {deadline.timeout} s", have=published, need=step
+                f"wait_published: have step {published}, need step {step} after {deadline.timeout} s",
+                have=published,
+                need=step,
             )
         return False

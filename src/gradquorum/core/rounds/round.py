@@ -387,7 +387,8 @@ class Round:
             have, need = self._open.num_gradients, ticket.num_required
             error = DeadlineExceededError(
                 f"take: have {have}, need {need} at step {self.step}; {self._num_stale} dropped as stale "
-                f"since the round began{self._deferred_in_words()}{older_in_words(self._queue, ticket)}",
+                f"since the round began{self._deferred_in_words()}{older_in_words(self._queue, ticket)}"
+                f"{self._unpublished_in_words()}",
                 have=have,
                 need=need,
                 step=self.step,
@@ -396,6 +397,11 @@ class Round:
             if self._remove(ticket, error):
                 self.activity.expired(ticket.called)
             self._serve()
+
+    def _unpublished_in_words(self) -> str:
+        if self._num_stale and self.publication.step < self.step:
+            return f"; step {self.step} is not published: if the workers use begin(), call publish() after each update"
+        return ""
 
     def _deferred_in_words(self) -> str:
         waiting = len(self._deferred.contributions)
