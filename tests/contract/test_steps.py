@@ -323,6 +323,7 @@ def test_worker_handle_leave_and_with_end_it(acc):
     assert acc.num_workers == 0
 
 
+@pytest.mark.filterwarnings("ignore::gradquorum.StaleGradientWarning")
 def test_timeouts_name_the_step_that_the_chief_has_not_published(make):
     acc = make.sparse("float32", (2, 1))
     worker = acc.worker("w")
@@ -331,7 +332,7 @@ def test_timeouts_name_the_step_that_the_chief_has_not_published(make):
     acc.take_grad(1)
     with pytest.raises(gq.DeadlineExceededError, match="have step 0, need step 1"):
         acc.wait_published(1, timeout=0)
-    assert not acc.apply_grad([0], [[1.0]], local_step=acc.published_step, worker="w")
+    assert not acc.apply_grad([0], [[1.0]], local_step=0, worker="w")
     with pytest.raises(gq.DeadlineExceededError, match=r"step 1 is not published: .* call publish\(\)"):
         acc.take_grad(1, timeout=0)
     acc.publish()
