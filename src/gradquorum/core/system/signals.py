@@ -22,6 +22,7 @@ class HeldSignals:
     def __init__(self) -> None:
         self._exit = ExitStack()
         self._noted: dict[int, tuple[Callable[..., Any], Any]] = {}
+        self._has_ended = False
 
     def hold(self) -> None:
         """Begin to hold them back."""
@@ -35,7 +36,10 @@ class HeldSignals:
                 signal.signal(number, lambda number, frame, handler=handler: self._note(number, handler, frame))  # type: ignore[misc]
 
     def _note(self, number: int, handler: Callable[..., Any], frame: Any) -> None:
-        self._noted[number] = handler, frame
+        if self._has_ended:  # Another signal has cut the block's end short, so this handler was not put back.
+            handler(number, frame)
+        else:
+            self._noted[number] = handler, frame
 
     def _deliver(self) -> None:
         with ExitStack() as calls:  # each runs, also if one before it has raised
@@ -47,4 +51,7 @@ class HeldSignals:
         return self
 
     def __exit__(self, *exception: object) -> None:
-        self._exit.close()
+        try:
+            self._exit.close()
+        finally:
+            self._has_ended = True

@@ -1,0 +1,24 @@
+"""Signals that were held back are never lost for good."""
+
+import signal
+
+import pytest
+
+from gradquorum.core.system.signals import HeldSignals
+
+
+def test_ctrl_c_still_works_after_another_signal_has_cut_the_end_short(monkeypatch):
+    def interrupted():
+        raise TimeoutError
+
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with pytest.raises(TimeoutError), HeldSignals() as held:
+            held.hold()
+            monkeypatch.setattr(held._exit, "close", interrupted)
+        with pytest.raises(KeyboardInterrupt):
+            signal.raise_signal(signal.SIGINT)
+    finally:
+        monkeypatch.undo()
+        held._exit.close()
+        signal.signal(signal.SIGINT, before)
