@@ -13,7 +13,6 @@ jax = pytest.importorskip("jax")
 jnp = pytest.importorskip("jax.numpy")
 optax = pytest.importorskip("optax")
 eqx = pytest.importorskip("equinox")
-nnx = pytest.importorskip("flax.nnx")
 serialization = pytest.importorskip("flax.serialization")
 train_state = pytest.importorskip("flax.training.train_state")
 ocp = pytest.importorskip("orbax.checkpoint")  # comes with Flax
@@ -75,6 +74,12 @@ def test_a_flax_train_state_is_trained_saved_and_restored(jit):
 
 @modes
 def test_a_flax_nnx_optimizer_is_trained_and_flushed(jit):
+    try:
+        from flax import nnx
+    except ImportError as error:
+        if "from 'jax._src." not in str(error):
+            raise
+        pytest.xfail(f"this Flax needs a private name that JAX {jax.__version__} lacks")
     model = nnx.Embed(4, 1, embedding_init=nnx.initializers.zeros, rngs=nnx.Rngs(0))
     optimizer = nnx.Optimizer(model, gqj.MultiSteps(optax.sgd(1.0, momentum=0.5), 2, size=2), wrt=nnx.Param)
 
@@ -111,6 +116,7 @@ SAVERS = {
 }
 
 
+@pytest.mark.filterwarnings("ignore:jax.sharding.SingleDeviceSharding is deprecated:DeprecationWarning")  # in Orbax
 @pytest.mark.filterwarnings("ignore:Sharding info not provided")
 @pytest.mark.parametrize("saver", SAVERS)
 def test_a_restored_state_goes_on_like_the_original_and_apart_from_it(saver, tmp_path, caplog):
