@@ -125,7 +125,8 @@ class TensorFlowAdapter:
 
 def _message(error):
     """Return what the op itself said: TensorFlow wraps it in the places where the graph was built."""
-    found = re.search(r"^(?:Node: '[^']*'\n)(.*?)\n\t \[\[\{\{node", error.message, re.DOTALL | re.MULTILINE)
+    pattern = r"^(?:Node: '[^']*'\n)(.*?)(?:\n\t \[\[\{\{node|\Z)"  # Now and then the node does not follow.
+    found = re.search(pattern, error.message, re.DOTALL | re.MULTILINE)
     return (found.group(1) if found else error.message).strip()
 
 
