@@ -149,7 +149,7 @@ def write(result: dict[str, Any]) -> list[str]:
 
 def _source(result: dict[str, Any]) -> str:
     """Return when and where a run was made."""
-    env = result["environment"]
+    env = result["environment"] | {"load": None}  # Runs that differ only in this are named once.
     return f"{'Quick run' if result['quick'] else 'Run'} of {env['date'][:10]}: {environment_line(env)}."
 
 
