@@ -14,7 +14,7 @@ import pytest
 
 import gradquorum as gq
 from gradquorum.core.system.locks import Condition, new_lock, new_rlock, try_acquire
-from gradquorum.core.system.threads import Daemon
+from gradquorum.core.system.threads import Daemon, KeyLocks
 from tests.race.test_interrupt import interrupted_takes as interrupted
 from tests.support import TIMEOUT, Call, accept
 
@@ -115,6 +115,12 @@ def test_ctrl_c_while_a_thread_is_registered_lets_other_threads_begin(monkeypatc
         Daemon(int, "test").start()
     with pytest.raises(RuntimeError, match="un-acquired"):
         threading._active_limbo_lock.release()
+
+
+def test_lock_of_a_key_keeps_others_out_although_only_its_block_has_it():
+    locks = KeyLocks()
+    with locks["a"]:
+        assert not Call(lambda: locks["a"].acquire(False)).result()
 
 
 # Loops

@@ -57,6 +57,13 @@ else:
     new_lock, new_rlock = threading.Lock, threading.RLock
 
 
+def guard(lock: AnyLock) -> AnyLock:
+    """Return a lock of `threading` in the form that `new_lock` and `new_rlock` give."""
+    if sys.version_info >= (3, 14):
+        return _GuardedLock(lock)
+    return lock
+
+
 def try_acquire(lock: AnyLock, seconds: float = 0.0) -> Iterator[bool]:
     """Return an iterator that tries once to acquire a lock.
 

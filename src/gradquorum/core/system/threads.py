@@ -10,7 +10,7 @@ from queue import Empty, SimpleQueue
 from typing import Any
 from weakref import WeakValueDictionary
 
-from gradquorum.core.system.locks import new_rlock
+from gradquorum.core.system.locks import guard, new_rlock
 
 
 class Daemon(threading.Thread):
@@ -79,7 +79,8 @@ class KeyLocks:
 
     def __getitem__(self, key: str) -> Any:
         with self._lock:
-            return self._locks.setdefault(key, new_rlock())
+            # The dict has the bare lock, because a ``with`` block keeps only that alive, and not its guard.
+            return guard(self._locks.setdefault(key, threading.RLock()))  # noqa: TID251
 
 
 class SignalSafeEvent:
