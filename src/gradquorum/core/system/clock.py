@@ -10,7 +10,8 @@ from gradquorum.core.system.support import is_windows
 
 monotonic = functools.partial(time.perf_counter if is_windows() else time.monotonic)
 """`time.monotonic`, but not under that name: `freezegun` looks for it in all modules and stops it, and then no deadline
-would ever pass. On Windows it ticks only every 16 ms before Python 3.13, which cannot order the events of a round."""
+would ever pass. Windows gets `perf_counter`, because its `time.monotonic` ticks only every 16 ms before Python 3.13.
+That is too coarse to order the events of a round."""
 
 
 class Deadline:
