@@ -163,6 +163,13 @@ def test_detached_round_outlives_its_last_handle(name):
         gq.attach(name, "ray")
 
 
+@pytest.mark.usefixtures("ray_cluster")
+def test_another_failure_to_open_is_not_reported_as_a_missing_round(name, monkeypatch):
+    monkeypatch.setattr(session, "find_coordinator", {}.__getitem__)
+    with pytest.raises(KeyError, match=name):
+        gq.attach(name, "ray")
+
+
 @pytest.mark.usefixtures("pooled")
 def test_nothing_stays_on_the_shards_when_it_was_delivered_dropped_or_discarded(ray_cluster, make, actors):
     acc = make()

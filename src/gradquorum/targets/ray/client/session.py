@@ -51,12 +51,16 @@ _dropping: SimpleQueue[Any] = SimpleQueue()
 """The callers that have something to release, such as dropped handles."""
 
 
+class NoSuchRoundError(Exception):
+    """No round has the name, and none may be made."""
+
+
 def client_for(shared_name: str, spec: RoundSpec | None, target: Any, create: bool) -> tuple[Client, int, Opened]:
     """Return this process's session with the coordinator of that name, with a new handle.
 
     Raises:
         InvalidArgumentError: it has another spec.
-        LookupError: there is none, and none may be made.
+        NoSuchRoundError: there is none, and none may be made.
         UnavailableError: its actors cannot be started, or do not answer within the target's `start_timeout`.
     """
     deadline = Deadline(target.start_timeout)
@@ -69,7 +73,7 @@ def client_for(shared_name: str, spec: RoundSpec | None, target: Any, create: bo
                 actor = find_coordinator(shared_name)
                 if actor is None:
                     if not create or spec is None:
-                        raise LookupError(shared_name)
+                        raise NoSuchRoundError(shared_name)
                     actor = make_coordinator(shared_name, spec, target)
                 client = _clients[shared_name] = Client(shared_name, actor)
         _start_releasing()

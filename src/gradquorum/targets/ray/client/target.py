@@ -26,7 +26,7 @@ from gradquorum.targets.interface import AbstractTarget
 from gradquorum.targets.ray._compat import is_in_io_thread
 from gradquorum.targets.ray.client.apply import Sender
 from gradquorum.targets.ray.client.pipeline import SubmittingTarget
-from gradquorum.targets.ray.client.session import Client, client_for, drop, timeouts
+from gradquorum.targets.ray.client.session import Client, NoSuchRoundError, client_for, drop, timeouts
 from gradquorum.targets.ray.client.store import ShardStore
 from gradquorum.targets.ray.client.take import Taker
 from gradquorum.targets.ray.client.unpickling import attach_unpickled
@@ -66,7 +66,7 @@ def open_on_ray(target: Any, shared_name: str, spec: RoundSpec | None, create: b
 def _open(target: Target, shared_name: str, spec: RoundSpec | None, create: bool) -> RayTarget:
     try:
         client, number, opened = client_for(shared_name, spec, target, create)
-    except LookupError:
+    except NoSuchRoundError:
         if spec is None:
             raise InvalidArgumentError(
                 f"shared_name {shared_name!r}: expected one that is in use, and this Ray namespace has no such round"
