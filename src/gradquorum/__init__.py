@@ -52,6 +52,7 @@ _HOMES = {
     "StaleGradientWarning": ".core.errors",
     "SyncReplicas": ".training",
     "UnavailableError": ".core.errors",
+    "UnsupportedSystemError": ".core.errors",
     "Weighted": ".core.inputs.staleness",
     "Window": ".core.inputs.staleness",
     "WorkerPool": ".pool.group_pool",
@@ -96,6 +97,7 @@ if TYPE_CHECKING:
         ResourceExhaustedError,
         StaleGradientWarning,
         UnavailableError,
+        UnsupportedSystemError,
     )
     from gradquorum.core.inputs.specs import DenseSpec, SparseSpec
     from gradquorum.core.inputs.staleness import Defer, Weighted, Window
@@ -131,6 +133,7 @@ __all__ = [
     "StaleGradientWarning",
     "SyncReplicas",
     "UnavailableError",
+    "UnsupportedSystemError",
     "Weighted",
     "Window",
     "WorkerPool",

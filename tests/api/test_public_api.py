@@ -36,6 +36,7 @@ NAMES = [
     "ClosedError",
     "ResourceExhaustedError",
     "UnavailableError",
+    "UnsupportedSystemError",
     "StaleGradientWarning",
     "shared_table",
     "Window",

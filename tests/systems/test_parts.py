@@ -73,7 +73,7 @@ REFUSED = {
 def check_refused(system, call):
     linux = "WSL" if system == "win32" else "a Linux container"
     words = f"need Linux, and this is {system}; .+, or run under {linux}$"
-    with pytest.raises(gq.GradQuorumError, match=words) as info:
+    with pytest.raises(gq.UnsupportedSystemError, match=words) as info:
         call()
     assert info.value.__context__ is None
     assert str(pickle.loads(pickle.dumps(info.value))) == str(info.value)

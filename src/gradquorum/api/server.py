@@ -71,7 +71,7 @@ class Server(AbstractServer):
     Raises:
         InvalidArgumentError: a living server already uses the address or the folder, the folder of the address cannot
             be created, or an argument is invalid.
-        GradQuorumError: this is not Linux.
+        UnsupportedSystemError: this is not Linux.
 
     Threads:
         All methods may be called from any thread. Each connection has one thread; idle ones cost nothing. A finalizer

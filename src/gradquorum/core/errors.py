@@ -19,6 +19,7 @@ __all__ = [
     "ResourceExhaustedError",
     "StaleGradientWarning",
     "UnavailableError",
+    "UnsupportedSystemError",
 ]
 
 

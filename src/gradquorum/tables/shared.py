@@ -66,7 +66,7 @@ def shared_table(shape: Any, dtype: Any, *, consistent: bool = False) -> SharedT
         InvalidDTypeError: the dtype is not supported, such as a structured one.
         ResourceExhaustedError: it is larger than the machine's memory, or than the limit of this process's cgroups.
         UnavailableError: when unpickling: the process that pickled it has ended or has dropped the table.
-        GradQuorumError: this is not Linux.
+        UnsupportedSystemError: this is not Linux.
 
     Threads:
         Any number. Only a consistent write ever waits, for another one to end.

@@ -137,7 +137,7 @@ class MemoryFile:
 
         Raises:
             ResourceExhaustedError: there is none of that size.
-            GradQuorumError: this is not Linux.
+            UnsupportedSystemError: this is not Linux.
         """
         require_processes("shared_table", "let threads share a NumPy array")
         # Not the memory that is left: pages that nobody writes to cost nothing.
