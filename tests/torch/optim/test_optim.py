@@ -81,6 +81,19 @@ def random_options(rng, name, dense):
     return {option: values[rng.integers(len(values))] for option, values in choices.items()}
 
 
+def adagrad_steps_added_groups():
+    """Tell whether PyTorch's Adagrad makes the state of a group that is added. Older ones do not."""
+    first, added = two_groups()
+    optimizer = torch.optim.Adagrad([first])
+    optimizer.add_param_group(added)
+    added["params"][0].sum().backward()
+    try:
+        optimizer.step()
+    except KeyError:
+        return False
+    return True
+
+
 def run_program(seed, name, kinds):
     """Train a random model; halfway, save the state and load it into the second kind. Return all that can be seen."""
     rng, events = np.random.default_rng(seed), []
@@ -106,7 +119,7 @@ def run_program(seed, name, kinds):
     for step in range(12):
         if step == 2:
             optimizer.add_param_group(*later)
-            if name == "Adagrad" and torch.__version__ < "2.7":  # It makes no state for a group that is added.
+            if name == "Adagrad" and not adagrad_steps_added_groups():
                 optimizer.state.update(theirs(name)(lists[2], initial_accumulator_value=0.5).state)
         if step == 6:
             file = io.BytesIO()
@@ -356,7 +369,7 @@ def test_grad_scaler_works_whichever_groups_are_made_or_loaded_as_fused(name, ma
     optimizer = getattr(optim, name)(two_groups(), fused=made)
     optimizer.load_state_dict(theirs(name)(two_groups(fused=second), lr=0.1, fused=loaded).state_dict())
     torch.testing.assert_close(train_with_scaler(optimizer), train_with_scaler(theirs(name)(two_groups(), lr=0.1)))
-    is_supported = name != "Adagrad" or torch.__version__ >= "2.7"
+    is_supported = hasattr(theirs(name)(two_groups(), fused=True), "_step_supports_amp_scaling")  # Not an old Adagrad.
     assert optimizer._step_supports_amp_scaling == (is_supported and made and loaded and second)
 
 
