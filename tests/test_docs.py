@@ -11,6 +11,7 @@ import tomllib
 import pytest
 
 import gradquorum as gq
+from gradquorum.launcher import notes
 from gradquorum.targets.process.protocol import messages
 from tests import manual
 from tests.manual import ROOT, blocks_of
@@ -54,6 +55,7 @@ def test_programs_print_what_the_page_says(page, capsys, tmp_path, monkeypatch):
     for framework in frameworks_of(page):
         pytest.importorskip(framework)
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv(notes.OPTIONS_VARIABLE, "--quiet")  # Otherwise `enable` reports on all tests as pytest ends.
     run_page(page, capsys)
 
 
