@@ -127,10 +127,10 @@ $(LATEST)/.package: %/.package: %/.interpreter $(NATIVE_INPUTS)
 	@echo "make: installing gradquorum into $(@D)"
 	@$(call INSTALL_PACKAGE)
 
-# Each run asks the index again, and upgrades to what a new environment would get.
+# Each run asks the index again, and upgrades to what a new environment would get. pip would warn of what fastai lacks.
 $(LATEST)/.frameworks: $(LATEST)/.package FORCE
 	@echo "make: installing the newest frameworks into $(@D)"
-	@$(PIP_INSTALL) --upgrade --upgrade-strategy eager --group test --group latest
+	@$(PIP_INSTALL) --no-warn-conflicts --upgrade --upgrade-strategy eager --group test --group latest
 
 # The group `models` is installed without the group `torch` that it includes.
 $(OLDEST)/.frameworks: $(OLDEST)/.group-test
@@ -152,7 +152,7 @@ $(1)/.group-$(2): $(1)/.package pyproject.toml
 	@echo "make: installing the $(2) tools into $$(@D)"
 	@$$(PIP_INSTALL) --group $(2) && touch $$@
 endef
-$(foreach venv,$(VENVS),$(foreach group,lint test torch frameworks models rivals ray tutorial docs dist,$(eval $(call group_rule,$(venv),$(group)))))
+$(foreach venv,$(VENVS),$(foreach group,lint test torch frameworks models rivals ray tutorial docs dist cross,$(eval $(call group_rule,$(venv),$(group)))))
 
 # --- what people run --------------------------------------------------------------------------------------------------
 
@@ -281,7 +281,7 @@ soak-sanitize: $(MAIN)/.package $(SANITIZED)/.group-test ## more tests under the
 	$(INSTRUMENTED) $(PYTEST) $(SANITIZER_OPTIONS) $(NATIVE_TESTS) $(PYTEST_ARGS)
 	$(call cpp_tests,thread,$(LONG_CPP_TESTS))
 
-soak-systems: test-arm test-windows-cpp test-windows build-macos test-macos ## Arm, Windows and macOS, as far as Linux can test them
+soak-systems: test-arm test-arm-python test-windows-cpp test-windows build-macos test-macos ## Arm, Windows and macOS, as far as Linux can test them
 
 # mypy reads PyTorch's types, and the tests of $(MAIN) must run without any framework.
 lint: $(ALL)/.group-lint ## ruff, mypy, and the layers of the imports

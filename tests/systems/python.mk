@@ -1,13 +1,60 @@
 # The Python tests on other systems, as far as Linux can run them. `selection.py` picks the tests. The Makefile includes this.
 
-.PHONY: test-windows test-macos
+.PHONY: test-arm-python test-windows test-macos
 
 SYSTEM_TESTS ?= tests --ignore=tests/jax --ignore=tests/tensorflow
+test-arm-python test-windows test-macos: export OMP_WAIT_POLICY := passive
+
+# --- Arm --------------------------------------------------------------------------------------------------------------
+
+ARM := build/arm-python
+ARM_PYTHON := $(CURDIR)/$(ARM)/bin/qemu-python
+
+$(ARM)/bin/python:
+	@$(NEED_MICROMAMBA)
+	$(FROM_CONDA_FORGE) --prefix $(CURDIR)/$(ARM) --platform linux-aarch64 python=3.11 pip
+
+$(ARM_PYTHON): tests/systems/qemu-python | $(ARM)/bin/python
+	@$(NEED_ARM)
+	@cp $< $@
+
+# The build runs this machine's CMake and Ninja, not those for Arm.
+$(ARM)/.packages: pyproject.toml $(ARM_PYTHON) $(MAIN)/.group-cross
+	@echo "make: installing PyTorch and the test tools for Arm"
+	@$(MAIN)/bin/uv pip install --quiet --python $(ARM_PYTHON) --requirements pyproject.toml --extra cli \
+	  --group build --group test --group arm
+	@$(MAIN)/bin/uv pip uninstall --quiet --python $(ARM_PYTHON) cmake ninja
+	@touch $@
+
+$(ARM)/.installed: $(NATIVE_INPUTS) $(PYTHON_SOURCES) $(ARM)/.packages
+	@echo "make: installing gradquorum for Arm"
+	@PATH="$(CURDIR)/$(MAIN)/bin:$$PATH" CXX=aarch64-linux-gnu-g++ $(ARM_PYTHON) -m pip install --quiet --no-index --no-deps \
+	  --no-build-isolation --force-reinstall -Cbuild-dir=$(ARM)/extension -Ccmake.define.GRADQUORUM_PYTHON=ON .
+	@touch $@
+
+# QEMU 7 may crash if a forked child starts a thread.
+NOT_EMULATED := contract/test_fork.py targets/process/test_forks.py \
+                tables/test_shared_table.py::test_handle_goes_through_queues_and_on_from_there
+# It ignores the advice that frees shared pages, drops the errors of posix_spawn, and changes a child's signals.
+NOT_EMULATED += targets/process/test_memory.py::test_reclaimed_block_is_no_more_and_its_pages_are_gone \
+                launcher/test_command.py::test_bad_input_gets_one_line_and_a_failing_status[./train.sh \
+                launcher/test_same_process.py::test_script_below_another_command_sees_only_another_parent
+# These need a Python that is a program, and not a script.
+NOT_EMULATED += launcher/test_command.py::test_python_that_lacks_us_runs_and_is_named \
+                launcher/test_same_process.py::test_installed_script_sees_the_same
+
+# Emulation is about ten times slower, so only the quick tier runs.
+test-arm-python: $(ARM)/.installed ## the quick tests with Arm's Python and PyTorch, emulated (needs the same, and micromamba)
+	$(call check_engine,$(ARM_PYTHON))
+	$(ARM_PYTHON) $(PYTEST) --timeout 1200 $(SYSTEM_TESTS) $(NOT_EMULATED:%="--deselect=tests/%") $(PYTEST_ARGS)
+	@echo "make test-arm-python: everything passed."
+
+# --- Windows ----------------------------------------------------------------------------------------------------------
 
 # pip would choose the dependencies of the system that it runs on.
 $(WINDOWS)/.packages: pyproject.toml $(WINDOWS)/tools/.group-build | $(WINDOWS)/python/python.exe
 	@echo "make: installing PyTorch and the test tools for Windows"
-	@$(WINDOWS)/tools/bin/python -m pip install --quiet --disable-pip-version-check --group windows
+	@$(WINDOWS)/tools/bin/python -m pip install --quiet --disable-pip-version-check --group cross
 	@$(WINDOWS)/tools/bin/uv pip install --quiet --python $(WINDOWS)/tools/bin/python --python-platform windows \
 	  --target $(WINDOWS)/python/Lib/site-packages --requirements pyproject.toml --extra cli --group test --group torch pip
 	@touch $@
@@ -24,11 +71,12 @@ $(WINDOWS)/.installed: $(WINDOWS)/.wheel $(WINDOWS)/.packages $(WINDOWS)/python/
 	@$(WINE_PYTHON) -m pip install --quiet --disable-pip-version-check --no-index --no-deps --force-reinstall $(WINDOWS)/dist/*.whl
 	@touch $@
 
-test-windows test-macos: export OMP_WAIT_POLICY := passive
 test-windows: $(WINDOWS)/.installed ## the wheel for Windows, tested with Windows' Python and PyTorch (needs Wine and MinGW)
 	$(call check_engine,$(WINE_PYTHON))
 	$(WINE_PYTHON) $(PYTEST) --tier ci $(SYSTEM_TESTS) $(PYTEST_ARGS)
 	@echo "make test-windows: everything passed."
+
+# --- macOS ------------------------------------------------------------------------------------------------------------
 
 test-macos: $(ALL)/.group-test $(ALL)/.group-torch ## the tests of macOS, on Linux without the names that macOS lacks
 	@mkdir -p build/macos-python && cp tests/systems/pretending.py build/macos-python/sitecustomize.py

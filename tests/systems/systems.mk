@@ -20,9 +20,10 @@ endef
 
 # --- Arm --------------------------------------------------------------------------------------------------------------
 
+NEED_ARM = $(call need,aarch64-linux-gnu-g++,g++-aarch64-linux-gnu) && $(call need,qemu-aarch64,qemu-user)
+
 test-arm: $(MAIN)/.package ## the C++ tests for arm64, emulated; one compares bits with x86-64 (needs a cross compiler and QEMU)
-	@$(call need,aarch64-linux-gnu-g++,g++-aarch64-linux-gnu)
-	@$(call need,qemu-aarch64,qemu-user)
+	@$(NEED_ARM)
 	$(call cross_cpp_tests,arm,build/arm)
 	@echo "make test-arm: everything passed."
 
