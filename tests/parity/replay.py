@@ -124,10 +124,13 @@ class TensorFlowAdapter:
 
 
 def _message(error):
-    """Return what the op itself said: TensorFlow wraps it in the places where the graph was built."""
-    pattern = r"^(?:Node: '[^']*'\n)(.*?)(?:\n\t \[\[\{\{node|\Z)"  # Now and then the node does not follow.
-    found = re.search(pattern, error.message, re.DOTALL | re.MULTILINE)
-    return (found.group(1) if found else error.message).strip()
+    """Return what the op itself said.
+
+    Once a process has had a server, TensorFlow may add recent logs after that. Before it, TensorFlow says where each
+    node was built, also those that the logs name.
+    """
+    said = error.message.partition("\n\t [[{{node")[0]
+    return re.split(r"^Node: '[^']*'\n", said, flags=re.MULTILINE)[-1].strip()
 
 
 class GradQuorumAdapter:
