@@ -44,7 +44,7 @@ NOT_EMULATED += launcher/test_command.py::test_python_that_lacks_us_runs_and_is_
                 launcher/test_same_process.py::test_installed_script_sees_the_same
 
 # Emulation is about ten times slower, so only the quick tier runs.
-test-arm-python: $(ARM)/.installed ## the quick tests with Arm's Python and PyTorch, emulated (needs the same, and micromamba)
+test-arm-python: $(ARM)/.installed ## the quick tests with Arm's Python and PyTorch, emulated (needs a cross compiler, QEMU and micromamba)
 	$(call check_engine,$(ARM_PYTHON))
 	$(ARM_PYTHON) $(PYTEST) --timeout 1200 $(SYSTEM_TESTS) $(NOT_EMULATED:%="--deselect=tests/%") $(PYTEST_ARGS)
 	@echo "make test-arm-python: everything passed."
