@@ -22,6 +22,7 @@ import gradquorum as gq
 from gradquorum.api import autosave
 from gradquorum.targets.ray.local_cluster import local_cluster
 from tests.support import TARGETS, TIMEOUT, available_engines, servers
+from tests.targets.ray.support import silence_sessions
 
 pytest_plugins = ["pytester", "tests.tiers", "tests.systems.selection"]
 
@@ -107,11 +108,13 @@ def pytest_runtestloop():
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_runtest_setup():
-    """Finish what earlier tests have dropped. Its finalizers would meet this test's patches, or write into its log."""
+def pytest_runtest_setup(item):
+    """Finish what earlier tests have left. Its finalizers and threads would meet this test's patches, or its log."""
     gc.collect()
     gc.freeze()  # So each collection walks only the objects of one test.
     autosave.wait_for_dropped()
+    if "monkeypatch" in item.fixturenames:
+        silence_sessions()
 
 
 def _skip_to_failure(config, report):

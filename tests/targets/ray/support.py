@@ -1,8 +1,11 @@
-"""A session without a cluster."""
+"""Sessions with a coordinator: one without a cluster, and those that earlier tests have left."""
 
+import threading
 from types import MethodType, SimpleNamespace
 
+from gradquorum.targets.ray.client import session
 from gradquorum.targets.ray.client.session import Client
+from tests.support import wait_until
 
 
 def stand_in(**members):
@@ -11,3 +14,23 @@ def stand_in(**members):
     for method in (Client.call, Client.attempt, Client.retry):
         setattr(client, method.__name__, MethodType(method, client))
     return client
+
+
+def _is_reconnecting():
+    return any(thread.name == "gradquorum-reconnect" for thread in threading.enumerate())
+
+
+def silence_sessions():
+    """Let the sessions that exist finish their work in the background, and begin no more.
+
+    A session outlives its handles. It tries to reconnect when its coordinator ends, which may be a minute later.
+    """
+    clients = [client for client in list(session._clients.values()) if client.usable]
+    if not clients:
+        return
+    for client in clients:
+        client._try_to_reconnect = lambda: None
+    released = threading.Event()
+    session._start_releasing()
+    session.release_later(SimpleNamespace(usable=True, release=released.set))  # It comes after all that is queued.
+    wait_until(lambda: released.is_set() and not _is_reconnecting(), "the end of earlier sessions' work")
