@@ -80,9 +80,9 @@ def test_take_cancelled_logs_nothing_and_is_forgotten(acc, caplog, monkeypatch, 
     # Longer on a busy machine, where to cancel took longer than that. The line of a take before may still come then.
     for number, seconds in enumerate((0.05, 0.5, 5.0), start=1):
         monkeypatch.setattr(waits_module, "FIRST_LOG_SECONDS", seconds)
-        began = time.monotonic()
+        began = time.perf_counter()
         assert acc.submit_take(number).cancel() if form == "submit_take" else asyncio.run(cancel(number)) is None
-        if time.monotonic() - began < seconds:
+        if time.perf_counter() - began < seconds:
             break
     time.sleep(seconds + 0.1)
     assert not [record for record in waits(caplog) if f"need {number} " in record.getMessage()]

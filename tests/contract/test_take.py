@@ -242,10 +242,10 @@ def test_timeout_error_names_the_older_takes_that_come_first(acc):
 
 
 def test_timeout_waits_about_as_long_as_asked(acc):
-    started = time.monotonic()
+    started = time.perf_counter()  # On Windows, `monotonic` ticks only every 16 ms.
     with pytest.raises(gq.DeadlineExceededError):
         acc.take_grad(1, timeout=0.1)
-    assert 0.1 <= time.monotonic() - started < TIMEOUT
+    assert 0.1 <= time.perf_counter() - started < TIMEOUT
 
 
 def test_timeout_of_a_take_serves_the_next_waiter_at_once(acc, run_thread):
