@@ -401,6 +401,8 @@ def test_k3_table_under_adam_loads_and_is_served_also_from_the_first_folder_of_f
     for folder in tmp_path, GOLDEN_SPLIT:
         extra = gqt.load_checkpoint(folder, *(loaded := tied_training(0)))
         assert repr(extra) == repr(MORE)
+        if "decoupled_weight_decay" not in saved[1].param_groups[0]:  # The golden folder is from a newer PyTorch.
+            assert not loaded[1].param_groups[0].pop("decoupled_weight_decay", False)
         torch.testing.assert_close(state_of(*loaded), state_of(*saved))
         models.assert_same(gq.load_tables(folder).export("weight"), loaded[0].weight.detach().numpy())
 

@@ -9,6 +9,7 @@ import unittest
 
 import torch
 
+from tests.torch.abilities import adagrad_steps_added_groups
 from tests.torch.automatic.unedited import Training, program
 
 NAMES = "Adam", "AdamW", "Adagrad", "SGD", "SparseAdam"
@@ -31,6 +32,8 @@ def outcome(kind, options, is_sparse, parameters=None):
         run.optimizer = kind(run.table.parameters() if parameters is None else parameters, **copy.deepcopy(options))
         if parameters is not None:
             run.optimizer.add_param_group({"params": run.table.weight})
+            if kind is torch.optim.Adagrad and not adagrad_steps_added_groups():
+                run.optimizer.state.update(kind([run.table.weight]).state)
         run.train()
     except Exception as error:
         return torch.tensor([*repr(error).encode()]), run.table.weight

@@ -17,6 +17,8 @@ recorder = pytest.importorskip("tests.torch.automatic.recorder")
 pytestmark = pytest.mark.slow
 
 WITHOUT_THE_LONGEST = "^(?!onnx|random_lines_[1-9]|fully_shard)"
+NEED_NEWER_PYTORCH = {"default_meta", "full_graph_that_moves_a_module"}
+"""PyTorch 2.6 cannot run these programs, even without us."""
 
 
 def run_python(*arguments, folder):
@@ -38,6 +40,8 @@ def test_programs_see_the_same_in_no_more_memory_and_disable_restores_pytorch(pa
 
     def records(name):
         plain, enabled = (torch.load(folder / f"{name}.pt") for folder in folders)
+        if plain["error"] and name in NEED_NEWER_PYTORCH and torch.__version__ < "2.13":
+            pytest.skip(f"this PyTorch cannot run {name}")
         assert plain["error"] is None, plain["error"]
         assert enabled["error"] is None, enabled["error"]
         assert set(enabled["warnings"]) <= set(plain["warnings"])

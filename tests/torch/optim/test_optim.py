@@ -16,6 +16,7 @@ from tests.support import TIMEOUT
 
 torch = pytest.importorskip("torch")
 optim = pytest.importorskip("gradquorum.torch.optim")
+abilities = pytest.importorskip("tests.torch.abilities")
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore:Sparse invariant checks")]
 
@@ -81,19 +82,6 @@ def random_options(rng, name, dense):
     return {option: values[rng.integers(len(values))] for option, values in choices.items()}
 
 
-def adagrad_steps_added_groups():
-    """Tell whether PyTorch's Adagrad makes the state of a group that is added. Older ones do not."""
-    first, added = two_groups()
-    optimizer = torch.optim.Adagrad([first])
-    optimizer.add_param_group(added)
-    added["params"][0].sum().backward()
-    try:
-        optimizer.step()
-    except KeyError:
-        return False
-    return True
-
-
 def run_program(seed, name, kinds):
     """Train a random model; halfway, save the state and load it into the second kind. Return all that can be seen."""
     rng, events = np.random.default_rng(seed), []
@@ -119,7 +107,7 @@ def run_program(seed, name, kinds):
     for step in range(12):
         if step == 2:
             optimizer.add_param_group(*later)
-            if name == "Adagrad" and not adagrad_steps_added_groups():
+            if name == "Adagrad" and not abilities.adagrad_steps_added_groups():
                 optimizer.state.update(theirs(name)(lists[2], initial_accumulator_value=0.5).state)
         if step == 6:
             file = io.BytesIO()
