@@ -24,6 +24,7 @@ def silence_sessions():
     """Let the sessions that exist finish their work in the background, and begin no more.
 
     A session outlives its handles. It tries to reconnect when its coordinator ends, which may be a minute later.
+    That thread would call the patches of whichever test is running then.
     """
     clients = [client for client in list(session._clients.values()) if client.usable]
     if not clients:

@@ -33,7 +33,7 @@ def outcome(kind, options, is_sparse, parameters=None):
         if parameters is not None:
             run.optimizer.add_param_group({"params": run.table.weight})
             if kind is torch.optim.Adagrad and not adagrad_steps_added_groups():
-                run.optimizer.state.update(kind([run.table.weight]).state)
+                run.optimizer.state.update(kind([run.table.weight]).state)  # It would raise a KeyError without.
         run.train()
     except Exception as error:
         return torch.tensor([*repr(error).encode()]), run.table.weight

@@ -40,7 +40,7 @@ def test_programs_see_the_same_in_no_more_memory_and_disable_restores_pytorch(pa
 
     def records(name):
         plain, enabled = (torch.load(folder / f"{name}.pt") for folder in folders)
-        if plain["error"] and name in NEED_NEWER_PYTORCH and torch.__version__ < "2.13":
+        if plain["error"] and name in NEED_NEWER_PYTORCH and torch.__version__ < "2.7":
             pytest.skip(f"this PyTorch cannot run {name}")
         assert plain["error"] is None, plain["error"]
         assert enabled["error"] is None, enabled["error"]
