@@ -113,13 +113,13 @@ def check_requirement(num_required: Any, num_workers: int, max_per_worker: int) 
         number = int(rule[1] or 0)
         if number >= num_workers:
             raise InvalidArgumentError(
-                f"num_required: expected to spare fewer than num_workers={num_workers}, got {num_required!r}"
+                f"num_required: expected 'all-b' with b less than num_workers={num_workers}, got {num_required!r}"
             )
         return Requirement(None, number, num_workers)
     number = as_integer("num_required", num_required)
     most = num_workers * max_per_worker
     if not 1 <= number <= most:
-        more = "; for more gradients of each worker give max_per_worker=, to the group too" if number > most else ""
+        more = "; to allow more, increase max_per_worker here and in the group" if number > most else ""
         raise InvalidArgumentError(
             f"num_required: expected 1 to num_workers x max_per_worker = {most}, got {number}{more}"
         )

@@ -87,11 +87,10 @@ class SyncReplicas:
 
             * The `Parameters` of this group. Each round makes one call to their `update`.
             * A function ``update(gradient)`` or ``update(gradient, step)``, where `gradient` is the merged gradient, as
-            `group` returns it. If the second parameter is required or is named ``step``, it receives the step of the
-            parameters
-              that the gradient was computed from.
+              `group` returns it. If the second parameter is required or is named ``step``, it receives the step of the
+              parameters that the gradient was computed from.
             * A PyTorch optimizer, or a list of them, created from ``model.named_parameters()``. The optimizers in
-            `gradquorum.torch.optim` are the fastest. Each member's gradient becomes the ``.grad`` of the parameter
+              `gradquorum.torch.optim` are the fastest. Each member's gradient becomes the ``.grad`` of the parameter
               with the same name, as a coalesced sparse tensor or a dense tensor. Then ``step()`` and ``zero_grad()``
               are called. A parameter is not updated if all workers omitted it, or if it is frozen in the chief's model;
               freeze it in the workers too, to save work. Store complex embeddings as pairs of reals
@@ -136,10 +135,10 @@ class SyncReplicas:
         array([0.25, 0.25, 0.25, 1.  ], dtype=float32)
 
     Source:
-        `tf.compat.v1.train.SyncReplicasOptimizer` (``replicas_to_aggregate`` = N, ``total_num_replicas`` = M) and Chen
-        et al., "Revisiting Distributed Synchronous SGD", 2016. In TensorFlow, tables advance independently, a worker
-        can use another worker's token and count several times, and a retry counts twice. `docs/from-tensorflow.md` has
-        a detailed comparison.
+        The method is from Chen et al., "Revisiting Distributed Synchronous SGD", 2016. The TensorFlow equivalent is
+        `tf.compat.v1.train.SyncReplicasOptimizer`, where N is ``replicas_to_aggregate`` and M is
+        ``total_num_replicas``. Unlike this class, it advances each table independently, can count one worker several
+        times in a step, and counts a retry twice. `docs/from-tensorflow.md` has a detailed comparison.
     """
 
     def __init__(
@@ -276,9 +275,7 @@ class SyncReplicas:
             next `run`.
         """
         if self._update is None or not self._is_chief:
-            raise InvalidArgumentError(
-                "run: call it in the process where update= was given, which is the chief's process"
-            )
+            raise InvalidArgumentError("run: only the chief can call run; call it in the process that passed update=")
         if rounds is not None:
             rounds = check_count("rounds", rounds, 0, or_none=True)
         timeout = check_timeout(timeout)
@@ -286,7 +283,7 @@ class SyncReplicas:
             raise ClosedError("the training has been closed; make a new group and a new SyncReplicas")
         [acquired] = try_acquire(self._running)
         if not acquired:
-            raise InvalidArgumentError("run: expected one at a time, but another call is still running")
+            raise InvalidArgumentError("run: another call is still running; only one call may run at a time")
         try:
             return self._run(self._update, rounds, timeout)
         finally:
@@ -338,7 +335,7 @@ class SyncReplicas:
                 if self._group.closed:
                     raise
                 raise InvalidArgumentError(
-                    "run: expected open Parameters as update, got closed ones; close them after the training"
+                    "run: the Parameters passed as update= have been closed; close them only after training"
                 ) from None
         else:
             self._taken = take_with_step(self._group, num_required, timeout)
@@ -352,7 +349,7 @@ class SyncReplicas:
     def _forget_outdated(self) -> None:
         """Drop the round that an interrupted `run` left in `_taken`, if the global step has been changed since then."""
         if self._taken is not None and self._taken[1] + 1 != self._group.global_step:
-            _logger.warning("run: dropped a round of step %d, taken before the step was set", self._taken[1])
+            _logger.warning("run: dropped a round of step %d, because the global step has changed", self._taken[1])
             self._taken = None
 
     def _publish_current(self) -> None:
@@ -389,7 +386,7 @@ class SyncReplicas:
         self._has_backups = live * self._max_per_worker > need
         if had_backups and not self._has_backups:
             _logger.warning(
-                "run: %d of %d workers are left, and each round needs %d gradients: one more loss ends the training",
+                "run: %d of %d workers are left, and each round needs %d gradients: losing another will stop training",
                 live,
                 self._num_workers,
                 need,

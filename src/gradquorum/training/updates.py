@@ -55,7 +55,7 @@ def make_update(group: AbstractAccumulator[Any], update: Any, params: Any) -> Ab
     if isinstance(update, Parameters):
         check_updates(update, group)
         if params is not None:
-            raise InvalidArgumentError("params: expected None with Parameters as update: they are the parameters")
+            raise InvalidArgumentError("params: expected None, because update= is a Parameters object")
         return update
     torch = sys.modules.get("torch")
     optimizers = update if isinstance(update, (list, tuple)) else [update]
@@ -69,7 +69,7 @@ def make_update(group: AbstractAccumulator[Any], update: Any, params: Any) -> Ab
             f"transformation, got {update!r}; for another kind of optimizer, write a function that calls it"
         )
     if params is not None:
-        raise InvalidArgumentError("params: expected None with a function as update: it knows its parameters")
+        raise InvalidArgumentError("params: expected None, because update= is a function")
     return _FunctionUpdate(update)
 
 
@@ -159,13 +159,13 @@ def _torch_params(group: AbstractAccumulator[Any], param_groups: list[dict[str, 
         if len(found) == 1:
             return found[0]
         raise InvalidArgumentError(
-            f"update: expected an optimizer of one parameter for an accumulator, got one of {len(found)}; use an "
+            f"update: an accumulator needs an optimizer with one parameter, got {len(found)} parameters; use an "
             "AccumulatorGroup, or select the parameter with params="
         )
     if not all("param_names" in one for one in param_groups):
         raise InvalidArgumentError(
-            "update: expected an optimizer that knows the names of its parameters, as one made with "
-            "model.named_parameters() does; or pass params= as a mapping of members to parameters"
+            "update: the optimizer has no parameter names; create it from model.named_parameters(), or pass params= "
+            "as a mapping of members to parameters"
         )
     return {
         name: parameter
@@ -182,7 +182,7 @@ class _OptaxUpdate(AbstractUpdate):
 
     def __init__(self, group: AbstractAccumulator[Any], transformation: Any, params: Any) -> None:
         if params is None:
-            raise InvalidArgumentError("params: expected the parameters that the optax transformation is to change")
+            raise InvalidArgumentError("params: required with an optax transformation; pass the parameters to update")
         self._group = group
         self._transformation = transformation
         self._params = _members_of(group, params)
@@ -239,8 +239,8 @@ def _check_rows(member: SparseGradient, parameter: Any) -> None:
     """Reject out-of-range ids. The accumulator cannot do so unless its shape gives the number of rows."""
     if len(member.indices) and member.indices[-1] >= parameter.shape[0]:
         raise InvalidArgumentError(
-            f"update: expected ids below {parameter.shape[0]}, the rows of the parameter, got {member.indices[-1]}; "
-            "declare the shape of the table, so that the apply rejects such ids"
+            f"update: expected ids below {parameter.shape[0]}, the parameter's number of rows, got "
+            f"{member.indices[-1]}; declare the shape of the table, so that such ids are rejected when applied"
         )
 
 
@@ -284,5 +284,5 @@ def _check_fits(what: str, spec: SparseSpec | DenseSpec, parameter: Any) -> None
     fits = len(known) == len(sizes) and all(a is None or a == b for a, b in zip(known, sizes, strict=False))
     if not fits or as_dtype(dtype) != spec.dtype:
         raise InvalidArgumentError(
-            f"{what}: expected what fits {spec.describe()}, got shape {sizes} of {as_dtype(dtype).name}"
+            f"{what}: expected an array that matches {spec.describe()}, got shape {sizes} of {as_dtype(dtype).name}"
         )

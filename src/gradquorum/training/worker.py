@@ -193,7 +193,7 @@ class ReplicaWorker(AbstractReceiver):
             self._has_warned = True
             _logger.warning(
                 "worker %d: a gradient was refused, because the round already has its limit of %d from this worker; "
-                "apply no more per iteration of `for step in worker:`, or call begin() before the next gradient",
+                "stay within it in each iteration of `for step in worker:`, or call begin() before the next gradient",
                 self.name,
                 self._max_per_worker,
             )

@@ -24,8 +24,8 @@ def _missing(name: str, needed_by: str) -> ImportError:
     import ray
 
     return ImportError(
-        f"{needed_by}: expected a Ray that has {name}, got {ray.__version__}, which lacks it; upgrade gradquorum, or "
-        "install an earlier Ray"
+        f"{needed_by}: Ray {ray.__version__} does not have {name}; upgrade gradquorum, or install an earlier "
+        "version of Ray"
     )
 
 
@@ -118,7 +118,10 @@ def hide_core_worker() -> None:
 
 
 class _Hidden:
-    """A proxy for the core worker. Only its creating thread and Ray's native threads, which Ray stops, may use it."""
+    """A proxy for the core worker. Only the thread that created the proxy and Ray's native threads may use it.
+
+    The native threads are safe, because Ray stops them itself.
+    """
 
     def __init__(self, core_worker: object) -> None:
         self._core_worker = core_worker

@@ -23,7 +23,7 @@ class Target:
     Args:
         num_shards: the number of actors across which the ids are partitioned.
         resources: the resources that each shard requires, as for `ray.remote`: ``{"num_cpus": 1, "memory": 2**30}``.
-            Other names are custom resources. None requires nothing.
+            Other names are custom resources. With None, a shard requires no resources.
         lifetime: with None, the accumulator closes when no process that used it is left. With ``"detached"``, it stays
             open until ``close(for_all=True)``.
         durability: with None, an actor's death can lose the gradients that have not been taken yet. With

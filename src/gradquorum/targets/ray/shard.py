@@ -4,7 +4,7 @@ A *member* is one named array of an accumulator group, such as a table; a plain 
 one member's rows from one gradient, or from several gradients that were merged early ("compacted") to save memory. The
 coordinator sends a `Plan` for each member, which lists the blocks to merge. A *round* is the gradients of one step.
 
-An *incarnation* is the period between two actor failures. A call that names another incarnation than the shard's gets
+An *incarnation* is the period between two actor failures. A call that names any incarnation but the shard's gets
 the reply `Void`.
 """
 
@@ -324,5 +324,5 @@ async def _exit_when_unneeded(shared_name: str, coordinator_id: str, tables: Sha
 def _failure(error: BaseException) -> Failure:
     """Wrap an error as a reply. A plain `MemoryError` becomes a `ResourceExhaustedError`."""
     if isinstance(error, MemoryError) and not isinstance(error, GradQuorumError):
-        error = ResourceExhaustedError(f"a shard has no memory: {describe_memory_error(error)}; nothing is lost")
+        error = ResourceExhaustedError(f"a shard is out of memory:  {describe_memory_error(error)}; nothing is lost")
     return Failure(error)

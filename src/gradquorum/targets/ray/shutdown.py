@@ -25,7 +25,7 @@ _WAIT_SECONDS = 5.0
 """How long a shutdown waits for other threads. Their calls may hang if the cluster does."""
 
 # A call adds itself to `_calls` before it reads `_is_shutting_down`, and a shutdown sets that flag before it reads
-# `_calls`. So at least one of the two sees the other. This needs no lock, which Ctrl-C could leave held.
+# `_calls`. So at least one of the two sees the other. We avoid a lock, because Ctrl-C could leave it held.
 _calls: dict[object, int] = {}
 """The thread identifier of each running call."""
 _is_shutting_down = False
@@ -37,7 +37,10 @@ def shut_down_error() -> UnavailableError:
 
 
 def while_connected(function: Callable[P, T]) -> Callable[P, T]:
-    """Wrap a function that uses Ray briefly. A shutdown waits for it, and later calls raise `UnavailableError`."""
+    """Wrap a function that uses Ray briefly.
+
+    A shutdown waits up to `_WAIT_SECONDS` for running calls of the function. Later calls raise `UnavailableError`.
+    """
     function = without_init(function)
     if sys.version_info >= (3, 14):
         function = _holding_signals(function)
@@ -54,7 +57,7 @@ def while_connected(function: Callable[P, T]) -> Callable[P, T]:
         except (AssertionError, AttributeError, RuntimeError, ray.exceptions.RaySystemError) as error:
             if isinstance(error, UnavailableError) or ray.is_initialized():
                 raise
-            raise shut_down_error() from error  # The shutdown did not wait for this call.
+            raise shut_down_error() from error  # The shutdown's wait for this call has timed out.
         finally:
             _calls.pop(call, None)
 

@@ -176,8 +176,8 @@ class ShardTables:
         for name, table in self._allocated().items():
             if table.layout.kind != layout[name].kind:
                 raise InvalidArgumentError(
-                    f"optimizer: {name}: expected {table.layout.kind}, as in the Parameters that this group has "
-                    f"already, got {layout[name].kind}; close those Parameters first, or make another group"
+                    f"optimizer: {name}: expected {table.layout.kind}, as in this group's existing Parameters, "
+                    f"got {layout[name].kind}; close those Parameters first, or create another group"
                 )
         for name, table in self._allocated().items():
             table.layout = table.layout._replace(optimizer=layout[name].optimizer)

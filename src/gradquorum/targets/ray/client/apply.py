@@ -123,7 +123,7 @@ class Sender:
                 answer = client.wait(call)
             except RayError:
                 raise
-            except BaseException as error:  # This is Ctrl-C, or another exception from a signal handler.
+            except BaseException as error:  # For example, Ctrl-C has interrupted the apply.
                 if client.usable and (outcome := self._withdraw(prepared, call, thread, seen)):
                     error.add_note(outcome)
                 raise
@@ -146,7 +146,7 @@ class Sender:
         return client.retry(attempt, on_loss)
 
     def _withdraw(self, prepared: Prepared, call: OfferCall | None, thread: int, seen: int) -> str | None:
-        """Cancel the offer of an interrupted apply. Return a note for the exception if it may have counted anyway.
+        """Cancel the offer of an interrupted apply. Return a note for the exception if the gradient may still count.
 
         `call` is the pending offer, or None if the offer has not been sent.
         """
@@ -157,11 +157,11 @@ class Sender:
             if answer is None or isinstance(answer, Void):
                 return None
             receipt = self.receipt(prepared.options, unpack_judged(answer)[0], thread, seen)
-            return None if isinstance(receipt, Void) else f"the gradient had been judged already: {receipt.status.name}"
+            return None if isinstance(receipt, Void) else f"the gradient was already processed:  {receipt.status.name}"
         except GradQuorumError as error:
             if getattr(error, "outcome_known", True):
                 return None
-        except BaseException:  # No reply arrived, or a second Ctrl-C did.
+        except BaseException:  # The wait timed out, or a second Ctrl-C interrupted it.
             pass
         return "whether the gradient counts is not known"
 

@@ -52,9 +52,9 @@ class Caller:
     def check(self) -> None:
         """Raise unless calls can succeed."""
         if self._pid != os.getpid():
-            raise ClosedError("this handle belongs to the parent of this forked process; make a new one here")
+            raise ClosedError("this handle belongs to the parent of this forked process; create a new one in the child")
         if not self._is_connected:
-            raise UnavailableError("the connection to Ray that this handle was made over has ended; make a new handle")
+            raise UnavailableError("this handle's connection to Ray has ended; create a new handle")
 
     @while_connected
     def submit(self, method: Callable[[*Ts], Awaitable[T]], *arguments: *Ts) -> Call[T]:
@@ -98,7 +98,7 @@ class Caller:
         return answer.result()
 
     def _wait_in_main_thread(self, call: Call[T], until: float) -> T:
-        """Wait in `ray.get` and not on a future, whose lock Ctrl-C could leave held, blocking Ray's reply thread."""
+        """Wait in `ray.get`. Ctrl-C could leave a future's lock held, which would block Ray's reply thread."""
         while self._is_connected:
             try:
                 timeout = min(max(until - monotonic(), 0.0), _POLL_SECONDS)
@@ -119,7 +119,7 @@ def raise_unless_lost(error: BaseException | None, shared_name: str) -> None:
     from ray.exceptions import ObjectStoreFullError, OutOfDiskError, RayError, RayTaskError
 
     if isinstance(error, (ObjectStoreFullError, OutOfDiskError)):
-        raise ResourceExhaustedError(f"Ray has no memory for the rows: {error}; nothing has changed") from error
+        raise ResourceExhaustedError(f"Ray's object store is full:  {error}; nothing has changed") from error
     if isinstance(error, RayTaskError) and not isinstance(error.cause, RayError):
         raise GradQuorumError(f"an actor of the accumulator {shared_name!r} failed: {error.cause!r}") from error
 

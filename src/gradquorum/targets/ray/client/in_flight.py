@@ -160,11 +160,11 @@ class InFlight:
             return
         words = [f"{worker!r}: {[s for w, s in resend if w == worker]}" for worker in dict(resend)]
         if num_lost:
-            words.append(f"{num_lost} without a sequence")
+            words.append(f"{num_lost} without a sequence number")
         kind = GradientsLostError if self._resumed is not None and self._resumed.has_parameters else UnavailableError
         raise kind(
-            f"the open round was lost, because {reason}, and with it these accepted gradients; send them again, and "
-            f"they count: {'; '.join(words)}",
+            f"the current round was lost, because {reason}. Resend these gradients, which had been accepted: "
+            f"{'; '.join(words)}",
             outcome_known=outcome_known,
             resend=resend,
             num_lost=num_lost,

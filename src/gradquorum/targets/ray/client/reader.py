@@ -78,7 +78,7 @@ class Placement(NamedTuple):
         return [(shard, positions) for shard, positions in enumerate(each) if len(positions)]
 
     def pieces(self, name: str, num_rows: int, num_columns: int = 1) -> Iterator[slice]:
-        """Split `num_rows` rows into slices that fit in one call. Each row is sent `num_columns` times over.
+        """Split `num_rows` rows into slices that fit in one call. A call has `num_columns` row-sized arrays per id.
 
         For example, `num_columns` is 0 for ids alone, 1 for rows, and 3 for rows with two optimizer states.
         """
@@ -241,16 +241,16 @@ class ShardReader(AbstractReader):
         if not self._waits_for_chief:
             raise parameters_lost() from error
         if any(find_actor(name) is None for name in self._placement.shard_names):
-            raise ParametersClosedError("these parameters have been closed, or their shards have been ended") from error
+            raise ParametersClosedError("these parameters have been closed, or their shards were terminated") from error
         if monotonic() > give_up_at:
-            raise UnavailableError(f"lookup: a shard does not come back: {error}") from error
+            raise UnavailableError(f"lookup: a shard did not restart in time:  {error}") from error
 
     def __reduce__(self) -> tuple[object, ...]:
         return _attach, (_Connection(), self._placement, self._shards, self._engine, self.last_step)
 
 
 class _Connection:
-    """An object that connects to Ray when it is unpickled. It is pickled before the actor handles, which need that."""
+    """An object that connects to Ray when it is unpickled. It precedes the actor handles, which need a connection."""
 
     def __reduce__(self) -> tuple[object, ...]:
         return connected_ray, ()

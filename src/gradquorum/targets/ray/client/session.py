@@ -89,7 +89,9 @@ def client_for(shared_name: str, spec: RoundSpec | None, target: Any, create: bo
         with contextlib.suppress(_GoneError):
             return client, *client.open(spec, deadline)
         if deadline.passed:
-            raise UnavailableError(f"the accumulator {shared_name!r} is ending, so its name is not free yet; try again")
+            raise UnavailableError(
+                f"the accumulator {shared_name!r} is shutting down, so its name is still in use; try again"
+            )
         time.sleep(_RETRY_SECONDS)
 
 
@@ -484,7 +486,7 @@ class Client(Caller):
                     self.check()
                     self._check_restarting(reason, deadline)
                 except self._ray.exceptions.GetTimeoutError as reason:
-                    raise UnavailableError(f"the accumulator {self.shared_name!r} does not come back") from reason
+                    raise UnavailableError(f"the accumulator {self.shared_name!r} did not recover in time") from reason
                 else:
                     # A call was lost, or the coordinator has not noticed an actor's death yet.
                     if resumed.incarnation == seen:
@@ -516,11 +518,13 @@ class Client(Caller):
                 "the accumulator has been closed; make a new accumulator or group to continue"
             ) from reason
         if monotonic() > deadline:
-            raise UnavailableError(f"the coordinator of {self.shared_name!r} does not come back: {reason}") from reason
+            raise UnavailableError(
+                f"the coordinator of {self.shared_name!r} did not restart in time:  {reason}"
+            ) from reason
         time.sleep(_RETRY_SECONDS)
 
     def raise_void(self, cause: BaseException | None = None) -> NoReturn:
         """Raise the error for a `take_grad` call whose gradients were lost in a rollback."""
         raise UnavailableError(
-            f"the open round was lost, because {self.reason}; each worker's next call says what to send again"
+            f"the current round was lost, because {self.reason}; each worker's next call reports what to resend"
         ) from cause

@@ -138,7 +138,8 @@ class ShardStore(AbstractStore):
     ) -> None:
         if settings.keyings and client.bounds is not None:
             raise InvalidArgumentError(
-                f"group: expected a Target without bounds=, as {list(settings.keyings)} are keyed, and have no size"
+                f"group: the keyed tables {list(settings.keyings)} have no fixed size, so they cannot be partitioned "
+                "by range; use a Target without bounds="
             )
         self._target, self._client, self._taker, self._settings = target, client, taker, settings
         name, shards, members = client.shared_name, client.shards, spec.members
@@ -235,8 +236,8 @@ class ShardStore(AbstractStore):
             self._unreported.pop("other", None)
         if step is not None:
             error = UnavailableError(
-                f"a shard has lost its parameters, so all tables have gone back to the checkpoint of step {step}; call "
-                "again, and training continues from there"
+                f"a shard has lost its parameters, so all tables were rolled back to the checkpoint of step {step}; "
+                "retry the call to continue training from there"
             )
             error.step = step
             raise error
@@ -440,7 +441,7 @@ class ShardStore(AbstractStore):
                 for part in table.parts:
                     os.stat(os.path.join(folder, part.file))
         except FileNotFoundError as error:
-            raise OSError(errno.ENOENT, "expected a folder that the chief and all shards reach", folder) from error
+            raise OSError(errno.ENOENT, "the folder must be shared by the chief and all shards", folder) from error
         if len(set(versions)) > 1:
             # A restarted coordinator has forgotten the pause and sent an update. This error triggers a retry.
             raise parameters_lost()
@@ -461,8 +462,8 @@ class ShardStore(AbstractStore):
         with folders.opened(folder, self._settings) as manifest:
             if is_rollback and not self._history.has(manifest):
                 raise UnavailableError(
-                    f"the parameters are lost: a shard has died, and {folder} no longer has this training's "
-                    f"checkpoint, but {manifest.describe()}; call load to resume from a checkpoint"
+                    f"the parameters are lost: a shard has died, and {folder} no longer has this training run's "
+                    f"checkpoint. It has {manifest.describe()}; call load to resume from a checkpoint"
                 )
             self._maker.join()
             self._maker.ask(ShardTables.work, checkpoint.verify_tables, folder, manifest)

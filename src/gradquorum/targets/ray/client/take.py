@@ -74,7 +74,7 @@ class Taker:
         directly in the `except` block, because a second Ctrl-C could be raised on entry to a helper function.
         """
         self._kept: dict[int, Merged] = {}
-        """The rounds that the coordinator could not take back, by take number."""
+        """The rounds of interrupted takes that were too late to undo, by take number."""
 
     def take(
         self,
@@ -210,7 +210,7 @@ class Taker:
                 if loss.began and not client.is_durable:
                     client.raise_void()
             elif client.incarnation == seen:  # The coordinator has not seen any actor die.
-                words = "a call was lost; the round is kept for the next take, unless an actor has just died"
+                words = "a call was lost; the round is kept for the next take_grad call, unless an actor has just died"
                 raise UnavailableError(f"{words}: {loss}") from loss
             elif not client.is_durable:
                 client.raise_void(loss)
@@ -247,7 +247,8 @@ class Taker:
                     members.append(owned_copy(each[dense_shard(i, len(each))][i], member.dtype))
         except MemoryError as error:
             raise ResourceExhaustedError(
-                f"no memory for the result: {describe_memory_error(error)}; the round is kept whole for the next take"
+                f"no memory for the result: {describe_memory_error(error)}; the round is kept for the next "
+                "take_grad call"
             ) from error
         return Merged(members, detached.num_gradients, detached.step, detached.workers, detached.left_out)
 

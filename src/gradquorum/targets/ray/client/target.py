@@ -74,7 +74,7 @@ def _open(target: Target, shared_name: str, spec: RoundSpec | None, create: bool
     except NoSuchRoundError:
         if spec is None:
             raise InvalidArgumentError(
-                f"shared_name {shared_name!r}: this Ray namespace has no such round (no open accumulator has that name)"
+                f"shared_name {shared_name!r}: no open accumulator has that name in this Ray namespace"
             ) from None
         raise ClosedError(
             f"the accumulator {shared_name!r} has been closed, or was never in this Ray namespace; make a new "

@@ -17,7 +17,7 @@ from gradquorum.targets.interface import AbstractTarget
 from gradquorum.targets.ray._compat import held_unpickling_lock
 
 _WAIT_SECONDS = 2.0
-"""How long unpickling waits. Until the object is attached, the accumulator can close when the sender's object does."""
+"""How long unpickling waits. Until this object is attached, it does not keep the accumulator open."""
 
 
 def attach_unpickled(attach: Callable[[], AbstractTarget], address: Any, shared_name: str) -> Any:

@@ -436,7 +436,7 @@ class Coordinator:
         return self.recovery.void() if session is None else await self._updates.pause(session, pause)
 
     async def resume_updates(self, token: bytes, incarnation: int, pause: int) -> Failure | Void | None:
-        """Resume updates. Unlike `_rpc` methods, this does not wait for a restarting shard, as the pause must end."""
+        """Resume updates. The pause must end even while a shard is restarting, so this method does not use `_rpc`."""
         session = self._sessions.get(token)
         try:
             return self.recovery.void() if session is None else await self._updates.resume(session, pause)

@@ -49,7 +49,7 @@ class CheckpointFile:
         try:
             os.makedirs(folder, mode=0o700, exist_ok=True)
         except OSError as error:
-            raise InvalidArgumentError(f"folder: expected one that can be made: {error}") from error
+            raise InvalidArgumentError(f"folder: the directory cannot be created:  {error}") from error
         self._path = os.path.join(folder, checkpoint_name(folder, shared_name))
         self._lock_path = os.path.join(folder, file_name(shared_name, ".lock"))
         self.saves = SaveLog(shared_name)
@@ -76,7 +76,7 @@ class CheckpointFile:
             return None
         state = read_checkpoint(self._path)
         if _DELIVERED not in state or state[_DELIVERED].nbytes % _RECORD.itemsize:
-            raise InvalidArgumentError(f"{self._path}: expected a checkpoint saved on Ray; move the file away")
+            raise InvalidArgumentError(f"{self._path} is not a checkpoint of the Ray target; move the file elsewhere")
         records = state.pop(_DELIVERED).view(_RECORD)
         return state, [(bytes(record["session"]), int(record["number"])) for record in records]
 
@@ -123,8 +123,8 @@ class CheckpointFile:
             os.close(descriptor)
             if monotonic() >= until:
                 raise InvalidArgumentError(
-                    f"folder: another Ray job keeps a round of that name in {self._path}; give each job a folder of "
-                    "its own, or use another shared_name"
+                    f"folder: another Ray job is saving an accumulator with that name to {self._path}; use a separate "
+                    "folder for each job, or another shared_name"
                 )
             time.sleep(_RETRY_SECONDS)
 
@@ -199,5 +199,5 @@ class CheckpointWriter:
         try:
             state = encode(snapshot, self._spec, self._reducers)
         except MemoryError as error:
-            raise GradQuorumError("the accumulator could not be saved: no memory") from error
+            raise GradQuorumError("the accumulator could not be saved: out of memory") from error
         self._checkpoint.save(state, delivered)

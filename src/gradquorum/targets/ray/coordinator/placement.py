@@ -49,7 +49,7 @@ def make_shards(shared_name: str, spec: RoundSpec, target: Any) -> tuple[Any, ..
         return tuple(one.remote(spec, i, target.num_shards, owner) for i, one in enumerate(classes))
     except (TypeError, ValueError) as error:
         raise InvalidArgumentError(
-            f"resources: expected {', '.join(_NAMED_OPTIONS)} or custom resources as `ray.remote` takes them, got "
+            f"resources: expected {', '.join(_NAMED_OPTIONS)} or custom resources as for `ray.remote`, got "
             f"{target.resources!r}: {error}"
         ) from error
 
@@ -67,9 +67,9 @@ def _shard_name(shared_name: str, index: int) -> str:
 
 
 def _kill_orphans(shared_name: str, coordinator_id: str) -> None:
-    """Kill the shards that earlier coordinators with this name created but Ray never started. They cannot exit alone.
+    """Kill the shards that earlier coordinators with this name created but Ray never started.
 
-    Running shards are left alone, because they may still hold the tables of `Parameters`.
+    Running shards exit by themselves. They are not killed, because they may still hold the tables of `Parameters`.
     """
     import ray
 

@@ -109,7 +109,7 @@ class Recovery:
         """The coordinator's own handle, which keeps the accumulator open when clients die."""
 
     async def ready(self, timeout: float | None = None) -> None:
-        """Wait until an incarnation has started. `timeout` does not apply to the first one, which clients time out.
+        """Wait until an incarnation has started. For the first incarnation, only the clients enforce a timeout.
 
         Raises:
             UnavailableError: a later incarnation has not started within `timeout`.
@@ -122,7 +122,7 @@ class Recovery:
             left = None if until is None else until - monotonic()
             if left is not None and left <= 0:
                 raise UnavailableError(
-                    f"the accumulator does not come back: {self.reason}, and Ray does not start another"
+                    f"the accumulator did not recover in time: {self.reason}, and Ray has not started a replacement"
                 )
             await asyncio.wait([self._beginning], timeout=left)
         self._beginning.result()
@@ -185,14 +185,13 @@ class Recovery:
         if self.is_beginning:
             self._must_begin_again = True
             return
-        _logger.warning("the open round was aborted: %s", reason)
+        _logger.warning("the current round was aborted: %s", reason)
         self.reason = reason
         self.committed.capture(self.host, self.own_handle)
         self.incarnation += 1
         self._start(self._begin(self.committed))
-        self.host.round.close(
-            self.own_handle, for_all=True
-        )  # This wakes the waiting calls, which then reply with `Void`.
+        # Closing wakes the waiting calls, which then reply with `Void`.
+        self.host.round.close(self.own_handle, for_all=True)
 
     @property
     def was_just_restarted(self) -> bool:
@@ -238,7 +237,7 @@ class Recovery:
             try:
                 restored = await self._load_checkpoint()
             except UnavailableError as error:  # A shard has died, so start again with the next incarnation.
-                _logger.info("a round could not be restored: %s", error)
+                _logger.info("the accumulator could not be restored: %s", error)
                 await asyncio.sleep(_RETRY_SECONDS)
                 continue
             if not self._must_begin_again:
@@ -340,7 +339,7 @@ class Recovery:
             await self.ready()
 
     async def record(self) -> bool:
-        """Store the committed state on the shards, or in the checkpoint file. Return False when `save` does.
+        """Store the committed state on the shards, or in the checkpoint file. Return False if `save` returns False.
 
         This is a no-op for a closed accumulator, which is never rolled back.
         """

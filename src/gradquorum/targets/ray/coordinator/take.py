@@ -100,9 +100,8 @@ class TakeQueue:
     async def deliver(self, token: bytes, number: int, final: bool) -> Void | None:
         """Handle a client's acknowledgment of a round. Unless `final`, the client can undo it until its next take."""
         if self._recovery.committed.was_delivered((token, number)):
-            return (
-                await self._record_deliveries()
-            )  # This is a retry, and the first call may not have recorded the delivery yet.
+            # This is a retry, and the first call may not have recorded the delivery yet.
+            return await self._record_deliveries()
         session = self._sessions.get(token)
         take = None if session is None else session.takes.get(number)
         if session is None or take is None or self.commit(session, number, final=final) is None:

@@ -53,7 +53,7 @@ class TableStatus(NamedTuple):
     is_recoverable: bool = False
     """Whether the chief has a checkpoint to roll back to."""
     version: Version | None = None
-    """The tables' version, or None unless they are consistent."""
+    """The tables' version, or None if they are missing or inconsistent."""
     last_update: tuple[TakeKey, Update] | None = None
     """The latest update and its request's key. A chief gets it again if the coordinator died before replying."""
     history: History | None = None
