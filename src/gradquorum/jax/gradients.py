@@ -43,7 +43,7 @@ def as_bcoo(ids: Any, rows: Any, num_rows: int) -> Any:
     ids, rows = jnp.asarray(ids), jnp.asarray(rows)
     if ids.ndim != 1 or rows.shape[:1] != ids.shape:
         raise InvalidArgumentError(
-            f"ids and rows: expected a vector and a row for each id, got shapes {ids.shape} and {rows.shape}"
+            f"ids and rows: expected a vector of ids and one row per id, got shapes {ids.shape} and {rows.shape}"
         )
     if not jnp.issubdtype(ids.dtype, jnp.integer):
         if ids.size:
@@ -132,8 +132,8 @@ def take_grad(
         InvalidArgumentError: an argument is invalid, the round has more rows than `size`, or an id is too large for
             JAX's integer dtype. The gradients are kept for the next call.
         InvalidDTypeError: the accumulator's dtype requires `jax_enable_x64`. Nothing has changed.
-        DeadlineExceededError: the wait timed out. Other errors are also those of the accumulator's own method. In a
-            traced function, JAX raises `jax.errors.JaxRuntimeError` with the same message.
+        DeadlineExceededError: the wait timed out. Any other error of the accumulator's own `take_grad` also
+            propagates. In a traced function, JAX raises `jax.errors.JaxRuntimeError` with the same message.
 
     Threads:
         Blocks; in a traced function, an ordered `io_callback` blocks. JAX dispatches asynchronously, so a jitted
@@ -152,7 +152,7 @@ def take_grad(
     for name, spec in specs.items():
         if jax.dtypes.canonicalize_dtype(spec.dtype) != spec.dtype:
             raise InvalidDTypeError(
-                f"{name or 'dtype'}: expected a dtype that JAX has without jax_enable_x64, got {spec.dtype.name}; set "
+                f"{name or 'dtype'}: JAX supports {spec.dtype.name} only with jax_enable_x64; set "
                 'jax.config.update("jax_enable_x64", True), or create the accumulator with a narrower dtype'
             )
     number, seconds = (
@@ -173,7 +173,7 @@ def take_grad(
 
     if size is None:
         if is_tracing():
-            raise InvalidArgumentError("size: expected a number of rows in a traced function, got None")
+            raise InvalidArgumentError("size is required in a traced function; pass the number of rows to pad to")
         taken = take()
     else:
         taken = io_callback(
@@ -199,7 +199,10 @@ def take_bcoo(
     specs = _specs(accumulator)
     for name, spec in specs.items():
         if isinstance(spec, SparseSpec) and (not spec.shape or spec.shape[0] is None):
-            raise InvalidArgumentError(f"{name or 'shape'}: expected one with a number of rows, got {spec.describe()}")
+            raise InvalidArgumentError(
+                f"{name or 'shape'}: take_bcoo needs an accumulator whose shape includes the number of rows, "
+                f"got {spec.describe()}"
+            )
     taken = take_grad(accumulator, num_required, size=size, timeout=timeout, exact=exact)
     if "" in specs:
         return _as_matrix(specs[""], taken)
@@ -237,7 +240,8 @@ def _result_of(name: str, spec: SparseSpec | DenseSpec, size: int | None) -> Any
     dims = spec.shape if isinstance(spec, DenseSpec) else spec.shape[1:]
     if not spec.shape or any(dim is None for dim in dims):
         raise InvalidArgumentError(
-            f"{name or 'shape'}: expected an accumulator that knows the shape of what it returns, got {spec.describe()}"
+            f"{name or 'shape'}: the size argument needs a static result shape, but the accumulator is "
+            f"{spec.describe()}; declare the shape when you create the accumulator"
         )
     if isinstance(spec, DenseSpec):
         return jax.ShapeDtypeStruct(dims, spec.dtype)
@@ -254,19 +258,19 @@ def narrow_and_pad(name: str, spec: SparseSpec | DenseSpec, gradient: Any, size:
     if len(indices) and indices[-1] > most:
         raise InvalidArgumentError(
             f"{name or 'ids'}: expected ids up to {most}, got {indices[-1]}; "
-            'set jax.config.update("jax_enable_x64", True). The round is kept for the next take'
+            'set jax.config.update("jax_enable_x64", True). The gradients are kept for the next take_grad call'
         )
     if size is None:
         return indices.astype(id_dtype(), copy=False), values
     if len(indices) > size:
         raise InvalidArgumentError(
-            f"{name or 'size'}: expected a size of {len(indices)} or more (the rows in the round), got {size}. "
-            "The round is kept for the next take"
+            f"{name or 'size'}: expected a size of {len(indices)} or more (the merged gradient's rows), got {size}. "
+            "The gradients are kept for the next take_grad call"
         )
     if values.shape[1:] != spec.shape[1:]:  # A declared shape may omit the trailing dimensions of a row.
         raise InvalidArgumentError(
             f"{name or 'shape'}: expected rows of the declared shape {spec.shape[1:]}, got {values.shape[1:]}. "
-            "The round is kept for the next take"
+            "The gradients are kept for the next take_grad call"
         )
     return pad_rows(indices, values, size, padding_id(spec.shape[0] if spec.shape else None))
 

@@ -64,8 +64,8 @@ class MultiSteps:
 
     A row-wise transformation, such as Adam, receives only the touched rows, so no dense gradient is ever allocated. A
     transformation that depends on a table's size or on all its rows, such as LAMB, receives whole tables, and a warning
-    is logged once. The same happens if the mask of `optax.masked` or the labels of `optax.multi_transform` are a
-    function that looks at sizes. Pass the mask or labels as a tree instead.
+    is logged once. The same happens if you give `optax.masked` or `optax.multi_transform` a function that
+    computes the mask or labels from sizes. Pass the mask or labels as a tree instead.
 
     A jitted update is recompiled after each call of `init`, and JAX's cache keeps the old state's gradients alive. If
     one process does several training runs, call `jax.clear_caches()` between them.
@@ -100,7 +100,7 @@ class MultiSteps:
         (Array([1.  , 0.25, 0.75], dtype=float32), Array([-0.5, -0.5], dtype=float32))
 
     Source:
-        `optax.MultiSteps`, which accumulates dense gradients.
+        The optax equivalent is `optax.MultiSteps`. Unlike this class, it accumulates only dense gradients.
     """
 
     def __init__(
@@ -132,7 +132,7 @@ class MultiSteps:
         one, two, three = (jnp.zeros((), jnp.int32) for _ in range(3))  # Separate arrays allow buffer donation.
         if is_tracing(params):
             one = shape_only_counter(
-                "init: expected a call outside of traced functions, because all runs of such a function would share "
+                "init cannot be called in a traced function, because all runs of that function would share "
                 "one gradient buffer; call init first, and pass the state to the function"
             )
         return MultiStepsState(one, two, three, self._inner.init(params), Window(params))
@@ -187,10 +187,10 @@ class MultiSteps:
         """
         window = state.window
         if is_tracing():
-            raise InvalidArgumentError("flush: expected a call outside of traced functions")
+            raise InvalidArgumentError("flush cannot be called in a traced function")
         jax.block_until_ready(state.mini_step)  # A jitted update may not have added its gradient yet.
         if window.form is None or not (window.num_held or window.form.group.num_undelivered):
-            raise InvalidArgumentError("flush: expected gradients that are held, got none")
+            raise InvalidArgumentError("flush: no gradients have been accumulated since the last optimizer step")
         return self._step(state, params, extra)
 
     def _make_group(self, layout: list[Leaf]) -> AccumulatorGroup:
@@ -222,7 +222,9 @@ class MultiSteps:
         """
         window, size = state.window, self._size
         if size is None and any(leaf.sparse for leaf in form.layout):
-            raise InvalidArgumentError("size: expected MultiSteps(..., size=...) in a traced function, got None")
+            raise InvalidArgumentError(
+                "size is required for sparse gradients in a traced function; use MultiSteps(..., size=...)"
+            )
         none = [zero_gradient(leaf, size or 0) for leaf in form.layout]
 
         def on_host(mini_step: Any, gradients: list[Any]) -> tuple[Any, Any, Any, list[Any]]:

@@ -111,8 +111,8 @@ class RowStepper:
             self._has_warned = True
             _logger.warning(
                 "MultiSteps: the inner transformation depends on the size of a table or on its untouched rows, so each "
-                "step builds dense gradients, and its cost grows with the table size. To avoid that, give tables a "
-                "row-wise transformation, and compute masks and labels once from the parameters, not by a function"
+                "step builds dense gradients, and its cost grows with the table size. To avoid that, use a row-wise "
+                "transformation for tables, and pass masks and labels as trees, not as functions"
             )
         return self._is_row_wise[key]
 
@@ -120,8 +120,8 @@ class RowStepper:
         for leaf, gradient, change in zip(self._layout, gradients, changes, strict=True):
             if change.shape != gradient.shape:
                 raise InvalidArgumentError(
-                    f"{leaf.name}: expected an inner transformation that returns the shape it gets, {gradient.shape}, "
-                    f"got {change.shape}"
+                    f"{leaf.name}: the inner transformation returned an update of shape {change.shape} for a gradient "
+                    f"of shape {gradient.shape}; the shapes must match"
                 )
 
     def _leaves_of(self, params: Any) -> list[Any]:
@@ -136,15 +136,15 @@ class RowStepper:
         try:
             jax.tree.map(pick, places, params, is_leaf=_is_none)
         except ValueError as error:
-            raise InvalidArgumentError(f"updates: expected a tree like that of the parameters: {error}") from error
+            raise InvalidArgumentError(f"updates: the tree structure does not match the parameters: {error}") from error
         return found
 
     def _find_per_row_state(self, params: list[Any]) -> dict[int, int]:
-        """Map each per-row leaf of the state to its table, by resizing each table and seeing which leaves follow."""
+        """Map each per-row leaf of the state to its table, by seeing which leaves change shape with the table."""
         for leaf, param in zip(self._layout, params, strict=True):
             if getattr(param, "shape", None) != leaf.shape:
                 raise InvalidArgumentError(
-                    f"{leaf.name}: expected a gradient of the shape of {param}, got {leaf.shape}"
+                    f"{leaf.name}: the gradient's shape {leaf.shape} does not match the parameter, {param}"
                 )
         shapes = [jax.ShapeDtypeStruct(param.shape, param.dtype) for param in params]  # Flax NNX wraps its arrays.
 
@@ -171,16 +171,17 @@ class RowStepper:
                         continue
                     if one.shape[:1] != (num_rows,) or other.shape != (rows, *one.shape[1:]):
                         raise InvalidArgumentError(
-                            f"{leaf.name}: expected an inner transformation whose state has a row for each row of the "
-                            f"parameter, or does not depend on it; got a state of shape {one.shape}, and of "
-                            f"{other.shape} for {rows} rows. Give the table a dense gradient, or another "
-                            "transformation; Adafactor works with min_dim_size_to_factor above the table's size"
+                            f"{leaf.name}: the inner transformation's state must have one row per table row, or be "
+                            f"independent of the number of rows. Its shape is {one.shape}, but would be "
+                            f"{other.shape} for {rows} rows. Use a dense gradient or another "
+                            "transformation for this table; Adafactor works with "
+                            "min_dim_size_to_factor above the table's size"
                         )
                     table_of[k] = i
             if not has_compared:
                 raise InvalidArgumentError(
-                    f"{leaf.name}: expected an inner transformation that treats tables of similar sizes alike, got one "
-                    f"that picks those of exactly {num_rows} rows; compute its mask or labels once from the "
+                    f"{leaf.name}: the inner transformation selects tables of exactly {num_rows} rows, but must treat "
+                    "tables of similar sizes alike; compute its mask or labels once from the "
                     "parameters, and pass that tree in place of the function"
                 )
         return table_of

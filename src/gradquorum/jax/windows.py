@@ -34,7 +34,7 @@ class Form(NamedTuple):
 
 @jax.tree_util.register_static
 class Window:
-    """The gradients accumulated between two steps. They are stored outside JAX, so this is a static pytree node.
+    """The gradients accumulated between two steps. They are stored outside JAX, so a window is a static pytree node.
 
     A copied or restored state gets its own empty window.
     """
@@ -56,8 +56,9 @@ class Window:
         """Log a warning if the state's count differs from the window's, as after restoring an older state."""
         if int(mini_step) != self.reported:
             _logger.warning(
-                "MultiSteps: the state counts %d held gradients, but %d are held, and the next step uses those. Use "
-                "each state once, save it right after a step or flush(), and restore it into a new tx.init(params)",
+                "MultiSteps: the state's mini_step is %d, but %d gradients are actually "
+                "accumulated, and the next step uses those. Use each state once, save it right after a step or "
+                "flush(), and restore it into a new tx.init(params)",
                 int(mini_step),
                 self.num_held,
             )
@@ -104,7 +105,7 @@ def _register_with_flax() -> None:
 def check_layout(expected: list[Leaf], got: list[Leaf]) -> None:
     """Check that the gradients have the same layout as earlier ones."""
     if got != expected:
-        raise InvalidArgumentError(f"updates: expected gradients as before, {expected}, got {got}")
+        raise InvalidArgumentError(f"updates: expected the same layout as earlier gradients, {expected}, got {got}")
 
 
 def is_sparse(leaf: Any) -> bool:

@@ -59,7 +59,7 @@ class ConditionalAccumulatorBase:
         accumulator_ref: the value of the `accumulator_ref` property.
 
     Source:
-        `tf.compat.v1.ConditionalAccumulatorBase`.
+        The TensorFlow equivalent is `tf.compat.v1.ConditionalAccumulatorBase`.
     """
 
     def __init__(self, dtype: DTypeLike, shape: ShapeLike | None, accumulator_ref: Any) -> None:
@@ -76,9 +76,9 @@ class ConditionalAccumulatorBase:
         if not isinstance(self._backend, EagerBackend) and not _in_graph():
             with tensorflow_errors():
                 raise InvalidArgumentError(
-                    f"{self._name}: expected a call while its graph is the default one, because it was created in a "
-                    "TensorFlow 1 graph, got a call outside; build the operation in that graph and run it in a "
-                    "session, or create an accumulator outside of the graph"
+                    f"{self._name}: this accumulator was created in a TensorFlow 1 graph and cannot be used outside "
+                    "it; build the operation in that graph and run it in a session, or create the accumulator in "
+                    "eager mode"
                 )
         return self._backend
 
@@ -157,7 +157,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
                [5.]], dtype=float32)
 
     Source:
-        `tf.compat.v1.SparseConditionalAccumulator`.
+        The TensorFlow equivalent is `tf.compat.v1.SparseConditionalAccumulator`.
     """
 
     def __init__(
@@ -207,8 +207,8 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
         if not hasattr(grad, "dense_shape") or isinstance(grad, tf.SparseTensor):
             with tensorflow_errors():
                 raise InvalidArgumentError(
-                    f"grad: expected tf.IndexedSlices, got {type(grad).__name__}; give ids and rows to apply_grad, and "
-                    "a dense gradient to a ConditionalAccumulator"
+                    f"grad: expected tf.IndexedSlices, got {type(grad).__name__}; pass ids and rows to apply_grad, or "
+                    "use a ConditionalAccumulator for dense gradients"
                 )
         return self.apply_grad(grad.indices, grad.values, grad.dense_shape, local_step, name)
 
@@ -216,8 +216,8 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
         """Wait for `num_required` gradients and return their mean (or sum), with ids ascending and unique.
 
         Returns:
-            `(indices, values, shape)`: int64 `[r]`, `[r, *row]`, and an int64 vector. The call empties the accumulator
-            and increments its global step.
+            The int64 `indices` `[r]`, their `values` `[r, *row]`, and the table's `shape` as an int64 vector. The call
+            empties the accumulator and increments its global step.
 
         Raises:
             tf.errors.InvalidArgumentError: `num_required` is below 1.
@@ -241,11 +241,11 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase):
 class ConditionalAccumulator(ConditionalAccumulatorBase):
     """`gradquorum.ConditionalAccumulator` with TensorFlow's interface.
 
-    In a graph without a target, this class uses TensorFlow's own accumulator. The arguments and errors are the same as
-    for `SparseConditionalAccumulator`, except that `shape` is the shape of the whole gradient.
+    In a graph without a `gradquorum.Server`, this class uses TensorFlow's own accumulator. The arguments and errors are
+    the same as for `SparseConditionalAccumulator`, except that `shape` is the shape of the whole gradient.
 
     Source:
-        `tf.compat.v1.ConditionalAccumulator`.
+        The TensorFlow equivalent is `tf.compat.v1.ConditionalAccumulator`.
     """
 
     def __init__(
@@ -308,16 +308,16 @@ def _open_backend(forms: _Forms, arguments: tuple[Any, ...], target: TargetLike 
     _, _, shared_name, name, _ = arguments
     if tf.inside_function() and shared_name is None:
         raise ValueError(
-            "an accumulator that is made inside a tf.function would be created again each time the function is "
-            "traced; make it outside, or give it a shared_name"
+            "an accumulator created inside a tf.function would be recreated each time the function is traced; "
+            "create it outside the function, or pass a shared_name"
         )
     is_graph = _in_graph()
     if target == GRAPH_TARGET:
         if not is_graph:
             with tensorflow_errors():
                 raise InvalidArgumentError(
-                    "target='graph': expected a graph of TensorFlow 1, got eager mode or a tf.function; make the "
-                    "accumulator under tf.Graph().as_default(), or leave the target out"
+                    "target='graph': expected a TensorFlow 1 graph, got eager mode or a tf.function; create the "
+                    "accumulator under tf.Graph().as_default(), or omit target"
                 )
         return forms.in_cluster(*arguments)
     if is_graph and is_local(target):

@@ -127,7 +127,7 @@ def as_index_tensor(indices: object) -> tf.Tensor:
 def as_step_tensor(what: str, step: TensorLike | None) -> tf.Tensor:
     """Return a step as an int64 tensor. `what` is the argument's name in error messages."""
     if step is None:
-        raise ValueError(f"{what}: expected an integer, got None, which only an eager call can resolve")
+        raise ValueError(f"{what}: expected an integer, got None; None is supported only in eager mode")
     return as_integer_tensor(what, step)
 
 

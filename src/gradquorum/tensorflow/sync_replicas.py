@@ -48,7 +48,7 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
       replica steps. TensorFlow may average more, and may drop a step's gradients for only some of the variables.
     * No part of an update runs before its round is full. TensorFlow decays Adam's moments while it waits.
     * `variable_averages` are updated before the replicas continue, not concurrently.
-    * When a hook stops the session, waiting replicas return and the chief's threads end. TensorFlow's may hang.
+    * When a hook stops the session, waiting replicas return and the chief's threads end. In TensorFlow, they may hang.
     * Control dependencies around `minimize` apply to the replica's step, not to the chief's update.
     * Assigning to `sync_rep_local_step` has no effect, because a separate count of rounds decides what is stale.
     * A blocked step logs the likely cause every 45 seconds, to the logger ``gradquorum``.
@@ -93,7 +93,7 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
         ValueError: `opt` is not a TensorFlow 1 optimizer, or another argument is invalid.
 
     Source:
-        `tf.compat.v1.train.SyncReplicasOptimizer`.
+        The TensorFlow equivalent is `tf.compat.v1.train.SyncReplicasOptimizer`.
     """
 
     def __init__(
@@ -282,7 +282,7 @@ class SyncReplicasOptimizer(_TensorFlowClass):  # type: ignore[misc, valid-type]
     def _built_replicas(self, what: str) -> list[AbstractReplica]:
         """Return the replicas, or raise if `apply_gradients` has not been called. `what` names the caller."""
         if not self._replicas:
-            raise InvalidArgumentError(f"{what}: expected a call of minimize or apply_gradients first, got none")
+            raise InvalidArgumentError(f"{what}: call minimize or apply_gradients first")
         return list(self._replicas.values())
 
 
@@ -308,7 +308,7 @@ class _Hook(tf.compat.v1.train.SessionRunHook):  # type: ignore[misc]
     def after_create_session(self, session: tf.compat.v1.Session, coord: tf.train.Coordinator) -> None:
         missing = [name.decode() for name in session.run(self._optimizer.ready_for_local_init_op)]
         if missing:
-            raise RuntimeError(f"expected initialized variables, but these are not: {', '.join(missing)}")
+            raise RuntimeError(f"these variables are not initialized: {', '.join(missing)}")
         for initializer in self._initializers:
             session.run(initializer)
         for hook in self._hooks:
@@ -368,7 +368,7 @@ def _check(pairs: Pairs, global_step: object) -> tf.Variable:
     """Validate the arguments of `apply_gradients`, and return the global step."""
     if tf.executing_eagerly() or tf.inside_function():
         raise InvalidArgumentError(
-            "apply_gradients: expected a graph of TensorFlow 1, got eager mode or a tf.function; build the model under "
+            "apply_gradients: expected a TensorFlow 1 graph, got eager mode or a tf.function; build the model under "
             "tf.Graph().as_default(), or use gradquorum.SyncReplicas"
         )
     if not pairs:

@@ -18,7 +18,7 @@ _CANCELLED = "TakeGrad operation was cancelled"
 
 
 def check_running() -> tf.Tensor:
-    """Return an operation that fails if its run has ended. Python operations cannot detect that themselves.
+    """Return an operation that fails if its run has ended. A `tf.numpy_function` cannot detect that itself.
 
     TensorFlow's queue operations do check for cancellation, so this enqueues an element and dequeues it again.
     """

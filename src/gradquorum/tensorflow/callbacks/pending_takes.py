@@ -96,7 +96,7 @@ class _Take:
         self.end()
         while not self.is_marked():
             if self.run_ended.wait(_POLL_SECONDS) and not self.is_marked():
-                raise _Undelivered("take_grad: the run ended before it received the round, which was rolled back")
+                raise _Undelivered("take_grad: the run ended before it received the result; the gradients are kept")
 
     def read(self) -> Any:
         """Return the round, or raise the take's error. The round counts as delivered once the token is marked."""
@@ -175,7 +175,10 @@ class PendingTakes:
         try:
             if take.is_marked():
                 if take.future.exception() is not None:
-                    _logger.warning("take_grad: a round was delivered, but could not be confirmed; it may come again")
+                    _logger.warning(
+                        "take_grad: a result was delivered, but its receipt could not be confirmed to the accumulator; "
+                        "a later call may return the same gradients again"
+                    )
                 self._listener.delivered(number)
         finally:  # Resolve last: the listener calls TensorFlow, which must not be running when the program exits.
             _open.discard(take)

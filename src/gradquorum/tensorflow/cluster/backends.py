@@ -159,8 +159,8 @@ def _check_supported(dtype: tf.DType, reduction_type: str) -> None:
     where = "on a device of a cluster, or with target='graph'"
     if dtype.name not in _DTYPES:
         raise InvalidDTypeError(
-            f"dtype: expected one of {', '.join(_DTYPES)} {where}, got {dtype.name}; for other dtypes give the address "
-            "of a gradquorum.Server as the target, or 'local' if the device is in this process"
+            f"dtype: expected one of {', '.join(_DTYPES)} {where}, got {dtype.name}; for other dtypes, pass the "
+            "address of a gradquorum.Server as the target, or 'local' if the device is in this process"
         )
     if reduction_type not in REDUCTIONS:
         raise InvalidArgumentError(

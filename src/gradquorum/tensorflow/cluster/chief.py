@@ -44,7 +44,7 @@ _REPLACED = (
 
 
 class _Operations(NamedTuple):
-    """The operations that the threads run. They are built early, because the graph is finalized by then."""
+    """The operations that the threads run. They are built early, as the graph is finalized before the threads start."""
 
     update: tf.Operation
     status: Status
@@ -214,7 +214,7 @@ class ChiefRunner(tf.compat.v1.train.QueueRunner):  # type: ignore[misc]
     def _report(self, status: Status, seconds: float) -> None:
         _logger.warning(
             "SyncReplicasOptimizer: after %.0f s, the round of global step %d has %d gradients and needs %d; check "
-            "that the workers run, with the same variables and replicas_to_aggregate",
+            "that the workers are running, with the same variables and replicas_to_aggregate",
             seconds,
             status.global_step,
             status.num_gradients,

@@ -295,7 +295,7 @@ class ClusterRound:
         return tf.raw_ops.LookupTableFindV2(table_handle=self._failures, keys=key, default_value="")
 
     def _set_local_step(self, token: tf.Tensor, set_round: tf.Operation) -> tf.Tensor:
-        # TensorFlow's graph optimizer would drop a control dependency of this slice, so the identity carries them.
+        # TensorFlow's graph optimizer would drop control dependencies on this slice, so they go on the identity.
         step = tf.cast(token[1], self.local_step.dtype.base_dtype)
         with tf.control_dependencies([self.local_step.assign(step), set_round]):
             return tf.identity(step)

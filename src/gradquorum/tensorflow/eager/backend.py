@@ -65,7 +65,7 @@ class EagerBackend(AbstractBackend):
         """Return the backend that builds operations. Raise unless a `tf.function` is being traced."""
         if not tf.inside_function():
             raise InvalidArgumentError(
-                "this accumulator was made in eager mode and cannot be used in a graph of TensorFlow 1; "
-                "make it while that graph is the default one"
+                "this accumulator was created in eager mode and cannot be used in a TensorFlow 1 graph; "
+                "create it under that graph's as_default()"
             )
         return self._operations

@@ -30,7 +30,7 @@ _free_names: list[int] = []
 class FunctionWait(AbstractWait):
     """Waits on a TensorFlow queue, which receives an element when the take has a result or an error.
 
-    A blocking Python operation would hold one of the few threads that run all operations, so a handful of waiting takes
+    A blocking `tf.py_function` would hold one of the few threads that run all operations, so a handful of waiting takes
     could block every apply. Waiting on a queue holds no thread.
 
     At the end, the run token is put into the same queue, so that our own thread releases it by destroying the queue.

@@ -115,7 +115,7 @@ class _Watchdog:
             try:
                 earlier[frame].check(frame)
             except Exception:
-                _logger.exception("SyncReplicasOptimizer: could not find out why a run is blocked")
+                _logger.exception("SyncReplicasOptimizer: could not determine why Session.run is blocked")
 
 
 _watchdog = _Watchdog()

@@ -35,7 +35,7 @@ class HeldGradient:
         self.has_arrived = self.seems_counted = False
         """`has_arrived`: the gate is done with the ticket. `seems_counted`: the gate's count rose during the apply."""
         self.gone_after: int | None = None
-        """Set once the gate no longer has this gradient, which is freed when no take with a lower number waits."""
+        """A take number, set once the gate no longer has this gradient. It is freed once no earlier take is waiting."""
 
 
 class Round:

@@ -21,7 +21,7 @@ from gradquorum.tensorflow.session.protocol import open_round
 
 _ONE_SESSION = (
     "with variables on local devices, the replicas must be threads that share one local session; otherwise place the "
-    "variables on a job of your cluster with replica_device_setter or tf.device, or give the optimizer target='graph'"
+    "variables on a job of your cluster with replica_device_setter or tf.device, or set the optimizer's target='graph'"
 )
 _POLL_SECONDS = 0.05
 
@@ -75,15 +75,15 @@ class SessionReplica(AbstractReplica):
             return _ChiefHook(self.runner, self.first_tokens(self._spec.num_required), probe)
         if self._spec.global_step.graph.finalized or not self._round.has_chief:  # No chief would run the updates.
             raise InvalidArgumentError(
-                "is_chief=False: expected a chief's hook in the same session, for the same variables and "
-                f"replicas_to_aggregate, got none; {_ONE_SESSION}"
+                "is_chief=False: this session has no chief's hook for the same variables and "
+                f"replicas_to_aggregate; {_ONE_SESSION}"
             )
         return tf.compat.v1.train.SessionRunHook()
 
     def diagnose(self, session: tf.compat.v1.Session, seconds: float) -> Diagnosis:
         if session not in self._round.sessions_with_chief:
             return Diagnosis(
-                "Nothing runs the updates in this session. Give it the hook make_session_run_hook(is_chief=True), or "
+                "Nothing runs the updates in this session. Add the hook make_session_run_hook(is_chief=True), or "
                 "start get_chief_queue_runner()."
             )
         count = session.run(self._count, options=QUERY_OPTIONS)
@@ -94,7 +94,7 @@ class SessionReplica(AbstractReplica):
 
 
 class _ProcessProbe:
-    """Finds out whether a session can call the Python operations of a sparse accumulator."""
+    """Finds out whether a session can run the `tf.numpy_function` operations of a sparse accumulator."""
 
     def __init__(self) -> None:
         self._secret = secret = uuid.uuid4().hex.encode()

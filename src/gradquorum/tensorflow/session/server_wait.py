@@ -31,7 +31,7 @@ _ended: set[int] = set()
 class ServerWait(AbstractWait):
     """Polls for the result of a take that is queued in its accumulator.
 
-    A Python operation cannot be cancelled, so it waits only briefly, in a loop. While it waits, it holds one of the
+    A `tf.numpy_function` cannot be cancelled, so it waits only briefly, in a loop. While it waits, it holds one of the
     session's threads, which `apply_grad` operations need. So a mutex lets only one take of a session poll at a time.
     Waiting for the mutex holds no thread, and stops when the `Session.run` call ends. A poll returns as soon as any
     take has a result, so that the finished take can get the mutex.

@@ -185,8 +185,8 @@ class TicketStore(AbstractSessionObserver):
                 present = list(each for each in held if each is not None)
                 if len(present) < len(held):
                     raise RuntimeError(
-                        f"take_grad: {len(held) - len(present)} of {len(held)} gradients of the round are not here; "
-                        "the session must run in the process that built the graph"
+                        f"take_grad: {len(held) - len(present)} of {len(held)} gradients are missing from this "
+                        "process; the session must run in the process that built the graph"
                     )
                 state.keep(Round(present))
                 round_ = state.rounds[number] = state.undelivered.pop(0)

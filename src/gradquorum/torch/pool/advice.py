@@ -77,7 +77,7 @@ class Advisor:
                     # Under `gradquorum run`, the first optimizer step makes this table's gradients sparse.
                     if ledger.is_enabled and is_first_step:
                         continue
-                    remedy = "make it with sparse=True, or on one machine call gq.torch.sparsify(model)"
+                    remedy = "create it with sparse=True, or on one machine call gq.torch.sparsify(model)"
                     if module.sparse or (
                         type(weight) is SparsifiedWeight and type(weight.deferred) is ChiefDeferredUpdates
                     ):
@@ -124,8 +124,8 @@ class Advisor:
         self._num_slow_sends[name] += 1
         if self._num_slow_sends[name] == _SLOW_SENDS:
             self._advise(
-                f"{name} slows the steps down, because the workers get all of it whenever it changes. If loss_of does "
-                "not read it, keep it outside the model, and fill it from step.outputs"
+                f"{name} slows the steps down, because all of it is sent to the workers whenever it changes. If "
+                "loss_of does not read it, keep it outside the model, and fill it from step.outputs"
             )
 
     def after_loop(self, state: ModelState) -> None:
@@ -135,8 +135,8 @@ class Advisor:
         """
         for name in state.unseen_changes():
             self._advise(
-                f"{name} has been written to in place, and is too large for the pool to check completely in each "
-                f"step. Any steps of this loop after that write have used the old values; {ASSIGN_A_COPY}"
+                f"{name} was modified in place, and is too large for the pool to check completely in each "
+                f"step. Any steps of this loop after that write used the old values; {ASSIGN_A_COPY}"
             )
 
     def _before_step(self, optimizer: Any) -> None:
@@ -146,5 +146,5 @@ class Advisor:
         if ours and all(one.grad is None for one in ours):
             self._advise(
                 "optimizer.step() has no gradients: the loop's body has cleared the gradients that the pool "
-                "computed. Delete the zero_grad() before it; the pool replaces .grad in each step"
+                "computed. Remove the zero_grad() call before optimizer.step(); the pool replaces .grad in each step"
             )

@@ -26,10 +26,11 @@ class ForeignTensorError(InvalidArgumentError):
 
 def foreign_tensor(what: str, tensor: Any) -> InvalidArgumentError:
     """Return the user-facing error for a trainable tensor outside the model."""
-    kind = "needs a gradient" if tensor.grad_fn is None else "has a graph"
+    kind = "requires grad" if tensor.grad_fn is None else "has an autograd graph"
     return InvalidArgumentError(
-        f"{what}: expected only the model's parameters to be trained, got a tensor {list(tensor.shape)} that {kind}. "
-        "Make it part of the model, for example by torch.nn.ModuleDict({'model': model, 'other': other}), or detach it"
+        f"{what}: a tensor of shape {list(tensor.shape)} {kind}, but a pool trains only the model's parameters. "
+        "Make it part of the model, for example with torch.nn.ModuleDict({'model': model, 'other': other}), "
+        "or detach it"
     )
 
 
@@ -42,7 +43,7 @@ def name_in(function: Any, tensor: Any) -> str:
         if id(thing) not in seen and len(seen) < 10_000:
             seen.add(id(thing))
             places += [(f"{name}.{part}", value) for part, value in _parts(thing)]
-    return "what it captures"
+    return "a captured variable"
 
 
 def _parts(thing: Any) -> list[tuple[Any, Any]]:

@@ -49,7 +49,7 @@ def parts_of(root: Any) -> Model:
     for name, parameter in model.parameters.items():
         if torch.nn.parameter.is_lazy(parameter):
             raise InvalidArgumentError(
-                f"model: {name}: expected a parameter with a shape, got one of a lazy module; run the model once first"
+                f"model: {name}: this parameter of a lazy module is not initialized; run the model once first"
             )
     return model
 

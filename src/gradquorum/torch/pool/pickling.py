@@ -126,7 +126,7 @@ def as_variable(thing: object) -> Any:
 
 def reduce_parameter(parameter: torch.Tensor) -> tuple[Any, ...]:
     """Pickle a parameter with its class and attributes, but without its hooks or its `.grad`."""
-    # Only a pool on Ray gets here with such a weight, and it cannot defer updates. A local pool has its own reducer.
+    # A pool on Ray cannot defer updates, so it gets a plain parameter. A local pool has its own reducer for this class.
     if type(parameter) is SparsifiedWeight:
         parameter = parameter.as_plain("a pool on Ray")
     arguments = type(parameter), parameter.detach().as_subclass(torch.Tensor), parameter.requires_grad

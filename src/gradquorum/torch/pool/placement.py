@@ -106,6 +106,6 @@ class AbstractPlacement(ABC):
 def write_error(name: str) -> InvalidArgumentError:
     """Return the error for a `loss_of` that has written to a parameter."""
     return InvalidArgumentError(
-        f"{name}: expected a loss_of that only reads the parameters, but it modifies or replaces this parameter, as "
-        "an embedding with max_norm does; move that write into the loop's body, for example after optimizer.step()"
+        f"{name}: loss_of must only read the parameters, but it modifies or replaces this one (an embedding with "
+        "max_norm does that); move that write into the loop's body, for example after optimizer.step()"
     )

@@ -24,7 +24,7 @@ Key = tuple[int, bool, str]
 
 _OF_EVERY_MODULE = frozenset(vars(torch.nn.Module())) - {"training"}
 _AUDIT_AGES = frozenset({1, 2, 15})
-"""Read a large value in full (audit it) at these checks after its last change.
+"""Read a large value in full (audit it) at the 1st, 2nd and 15th check after its last change.
 
 Most loops write to a value at every step or never, so a few early audits find most writes.
 """
@@ -176,8 +176,8 @@ class ModelState:
             return False
         if seen.audited_at < seen.age - 1:
             raise InvalidArgumentError(
-                f"{self.name_of(key)}: expected writes that the pool can detect in such a large value, but it was "
-                "modified through .data or NumPy, or inside a long container, so some batches may have used the old "
+                f"{self.name_of(key)}: this value was modified through .data or NumPy, or inside a long container. "
+                "It is too large for the pool to check completely in each step, so some batches may have used the old "
                 f"values; {ASSIGN_A_COPY}"
             )
         self._watched.add(key)

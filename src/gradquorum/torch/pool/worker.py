@@ -186,15 +186,15 @@ class Job(AbstractJob):
             _check_loss(loss, needs_gradient=share > 0)
             if any(parameter.grad is not None for parameter in self._model.parameters.values()):
                 raise InvalidArgumentError(
-                    "loss_of: it has computed gradients, but must only return the loss; delete its backward(), "
-                    "because the pool calls that"
+                    "loss_of computed gradients, but must only return the loss; remove its backward() call, "
+                    "because the pool runs the backward pass"
                 )
             if share > 0:  # Skip batches with weight 0, because the mean loss of an empty batch is NaN.
                 (loss * share).backward()
         return loss, output
 
     def _check_leaves(self, loss: Any) -> None:
-        """Reject a loss that trains parameters outside the model, such as those of a module's global model."""
+        """Reject a loss that trains parameters outside the model, such as those of a model in a global variable."""
         nodes, seen = [loss.grad_fn], set()
         while nodes:
             node = nodes.pop()
@@ -221,11 +221,11 @@ def _check_loss(loss: Any, needs_gradient: bool) -> None:
     if not isinstance(loss, torch.Tensor) or loss.numel() != 1 or not loss.is_floating_point():
         got = f"a {loss.dtype} tensor {list(loss.shape)}" if isinstance(loss, torch.Tensor) else type(loss).__name__
         raise InvalidArgumentError(
-            f"loss_of: expected it to return a tensor with one number, or (loss, anything); got {got}. For the losses "
+            f"loss_of: expected it to return a tensor with one element, or (loss, anything); got {got}. For the losses "
             "of several examples, return their mean()"
         )
     if needs_gradient and not loss.requires_grad:
         raise InvalidArgumentError(
-            "loss_of: expected a loss that depends on the model's parameters, got one that needs no gradient; do not "
-            "detach it, and leave backward() to the pool. Give a batch without examples the weight 0"
+            "loss_of: expected a loss that depends on the model's parameters, got one that does not require grad; "
+            "do not detach it, and leave backward() to the pool. Use weight 0 for a batch without examples"
         )

@@ -127,7 +127,7 @@ def _chief_updates(weight: SparsifiedWeight) -> ChiefDeferredUpdates:
 
 
 class _ClosedPool:
-    """Takes a closed pool's place in a table, so that the table can still defer updates.
+    """Stands in for a closed pool as a table's `policy.sharing`, so that the table can still defer updates.
 
     A table normally defers only in memory that PyTorch allocated, because other code might read any other memory
     directly. This class declares the memory that the pool left behind to be safe too.

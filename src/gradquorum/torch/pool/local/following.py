@@ -102,7 +102,7 @@ class ForkedDeferredUpdates(DeferredUpdates):
         self._parameter = weight
         self._weight = weight.memory().numpy()
         # Tensors that share this object compare their memory with `table.weight`, so `table` must be set. Without a
-        # backlog, nothing ever updates it.
+        # backlog, `table` is never updated.
         self.table = AdamTable(self._weight, self._weight[:0], self._weight[:0])
         self.backlog = None
 
@@ -144,7 +144,7 @@ class ForkedDeferredUpdates(DeferredUpdates):
                 return
             if memory_of(tensor).data_ptr() != self._weight.ctypes.data:
                 raise ClosedError(
-                    f"{what}: a DataLoader's worker cannot read the optimizer's state of a pool's table while updates "
+                    f"{what}: a DataLoader worker cannot read the optimizer state of a pool's table while updates "
                     "are deferred; pass the worker a clone()"
                 )
             for piece in slices(len(self._weight), _ROWS_AT_ONCE):

@@ -63,8 +63,8 @@ class SharedPlacement(AbstractPlacement):
         for name, parameter in parameters.items():
             if not parameter.is_cpu or parameter.layout is not torch.strided:
                 raise InvalidArgumentError(
-                    f"model: {name}: expected a dense parameter on the CPU, got a {parameter.layout} one on "
-                    f"{parameter.device}; call model.cpu(). Tables on meta need a target on Ray"
+                    f"model: {name}: expected a dense parameter on the CPU, got layout {parameter.layout} on "
+                    f"{parameter.device}; call model.cpu(). Tables on the meta device need a Ray target"
                 )
         self._parameters = dict(parameters)
         self._deferred.follow(parameters)

@@ -239,8 +239,8 @@ class LostWeight(torch.nn.Parameter):
             name = func.__self__.__name__
         if name not in cls._HARMLESS:
             raise ClosedError(
-                f"{name}: this forked child has no copy of the pool's parameter, because memory was short; fork after "
-                "the pool has closed, or read the parameter in the parent"
+                f"{name}: this forked child has no copy of the pool's parameter, because there was not enough "
+                "memory; fork after the pool has closed, or read the parameter in the parent"
             )
         with _compat.unguarded():
             return func(*args, **(kwargs or {}))

@@ -40,8 +40,8 @@ class Lookahead:
     """Learns where each table's ids are in a batch, and prefetches the rows for later batches.
 
     Rows are always matched by id, so a wrong prediction costs time but never changes a result. After a miss, the
-    sources are learned again. This happens less and less often, because some models always miss: ids that the loss
-    function samples or hashes appear nowhere in the batch.
+    sources are learned again. Relearning becomes less frequent with each miss, because some models always miss: ids
+    that the loss function samples or hashes appear nowhere in the batch.
     """
 
     def __init__(self, weights: Mapping[str, ShardedWeight]) -> None:

@@ -1,6 +1,6 @@
 """Prevents the placeholder for a lost table from being saved over a good checkpoint.
 
-A pool on Ray stores tables on actors (shards). If one dies, the tables are lost. Closing the pool then leaves a
+A pool on Ray stores tables on actors (shards). If a shard dies, the tables are lost. Closing the pool then leaves a
 placeholder in the model: a table full of NaN, or an empty keyed table.
 """
 
@@ -73,7 +73,7 @@ class _Guard:
     def __call__(self, *_: object) -> None:
         if not _is_metadata_only.get() and self._is_lost():
             raise UnavailableError(
-                f"{self._what}: expected values to save, got none: they were lost when a shard of the pool died. Keep "
+                f"{self._what}: cannot be saved, because its values were lost when a shard of the pool died. Keep "
                 "your last checkpoint, and load it with load_state_dict or gq.torch.load_checkpoint"
             )
 

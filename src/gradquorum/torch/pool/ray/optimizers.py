@@ -22,7 +22,7 @@ _UNSUPPORTED_OPTIONS = ("momentum", "lr_decay", "maximize", "differentiable")
 """Optimizer options that the shards do not support."""
 _WITH_COUPLED_DECAY = (SGD, Adagrad)
 """PyTorch adds weight decay to these optimizers' gradient, which changes all rows. The shards cannot do that."""
-DENSE_HINT = "to keep an nn.Embedding in the chief instead, create it with sparse=False"
+DENSE_HINT = "to keep an nn.Embedding in this process instead, create it with sparse=False"
 """The workaround at the end of error messages about tables that the shards do not support."""
 
 
@@ -48,16 +48,16 @@ def row_optimizer(name: str, optimizer: Any, group: Mapping[str, Any]) -> RowOpt
     title, modules = type(optimizer).__name__, (torch.optim, sys.modules.get("gradquorum.torch.optim"))
     if title not in _KINDS or all(type(optimizer) is not getattr(module, title, None) for module in modules):
         raise InvalidArgumentError(
-            f"optimizer: {name}: expected SGD, Adagrad, SparseAdam or RowWiseAdagrad of torch.optim or gq.torch.optim "
-            f"for a table on the shards, got {type(optimizer).__module__}.{title}; give the table its own optimizer, "
-            f"and pass the pool a list of both; {DENSE_HINT}"
+            f"optimizer: {name}: expected SGD, Adagrad, SparseAdam or RowWiseAdagrad from torch.optim or "
+            f"gq.torch.optim for a table on the shards, got {type(optimizer).__module__}.{title}; use a separate "
+            f"optimizer for the table, and pass the pool a list of both; {DENSE_HINT}"
         )
     kind = _KINDS[title]
     for option in (*_UNSUPPORTED_OPTIONS, "weight_decay") if kind in _WITH_COUPLED_DECAY else _UNSUPPORTED_OPTIONS:
         if group.get(option):
             raise InvalidArgumentError(
-                f"optimizer: {name}: expected no {option} for a table on the shards, got {group[option]!r}; give the "
-                f"table a parameter group without it; {DENSE_HINT}"
+                f"optimizer: {name}: {option}={group[option]!r} is not supported for a table on the shards; put the "
+                f"table in a parameter group without it; {DENSE_HINT}"
             )
     options = {option: group[option] for option in kind.__struct_fields__ if option in group}
     if kind is Adagrad:  # PyTorch ignores the parameter group's value for this option.

@@ -72,8 +72,8 @@ class RayPlacement(AbstractPlacement):
                 )
             if not one.is_cpu or one.layout is not torch.strided:
                 raise InvalidArgumentError(
-                    f"model: {name}: expected a dense parameter on the CPU, got a {one.layout} one on {one.device}; "
-                    "only an embedding that shares its weight with no other kind of layer may be on meta"
+                    f"model: {name}: expected a dense parameter on the CPU, got layout {one.layout} on {one.device}; "
+                    "a parameter may be on the meta device only if embeddings are the only layers that use it"
                 )
 
     def prepare(self, parameters: Mapping[str, Any]) -> Hashable:

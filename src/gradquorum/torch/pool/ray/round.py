@@ -31,7 +31,7 @@ class TableRound:
 
     Attributes:
         store: the storage of the tables.
-        stamp: identifies the last update. The chief does not wait for it to finish; the workers' lookups do.
+        stamp: identifies the last update. The chief does not wait for that update to finish, but workers' lookups do.
         pending: the gradients in the round that have been neither applied nor dropped, by member name.
     """
 

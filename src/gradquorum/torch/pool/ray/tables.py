@@ -157,8 +157,8 @@ class ShardedTables:
         """Raise if the tables are gathered in the chief, where a step cannot use them."""
         if self._is_gathered:
             raise InvalidArgumentError(
-                "backward: the tables are still gathered in the chief; end the block of `with pool.gathered():` "
-                "before the next step. If leaving that block has failed, close the pool"
+                "backward: the tables are still gathered in this process; exit the `with pool.gathered():` block "
+                "before the next step. If exiting that block failed, close the pool"
             )
 
     @contextlib.contextmanager
@@ -246,8 +246,8 @@ class ShardedTables:
         for name in self._on_shards():
             if self._tables[name].optimizer is optimizer and not self.weights[name].passes_for_meta:
                 raise InvalidArgumentError(
-                    f"optimizer: the state of {name!r} is on the shards, not in the chief; save or load the optimizer "
-                    "inside `with pool.gathered():`, or with gq.torch.save_checkpoint and load_checkpoint"
+                    f"optimizer: the state of {name!r} is on the shards, not in this process; save or load the "
+                    "optimizer inside `with pool.gathered():`, or with gq.torch.save_checkpoint and load_checkpoint"
                 )
 
     # Moving tables
@@ -266,7 +266,7 @@ class ShardedTables:
             if (shape, table.weight.dtype) != (spec.shape, DTYPES[spec.dtype]):
                 raise InvalidArgumentError(
                     f"{name}: expected {spec.dtype} of shape {list(spec.shape)} as on the shards, got "
-                    f"{table.weight.dtype} of shape {list(shape)}; close the pool, and make a new one"
+                    f"{table.weight.dtype} of shape {list(shape)}; close the pool, and create a new one"
                 )
             if table.keying:
                 table.weight.own.attach_optimizer_state(table.state, table.rule)
