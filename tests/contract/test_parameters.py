@@ -385,7 +385,7 @@ def test_run_with_closed_parameters_is_an_error_and_not_the_end_of_training(make
     params = gq.Parameters(group, SGD())
     with gq.SyncReplicas(group, 1, num_workers=1, update=params) as sync:
         params.close()
-        with pytest.raises(gq.InvalidArgumentError, match="expected open Parameters"):
+        with pytest.raises(gq.InvalidArgumentError, match="Parameters passed as update= have been closed"):
             sync.run(1, timeout=TIMEOUT)
 
 

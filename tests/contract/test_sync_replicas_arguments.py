@@ -39,7 +39,7 @@ def test_pickled_one_has_workers_and_no_run_and_a_local_one_says_what_to_do(make
             return
         with pickle.loads(pickle.dumps(sync)) as elsewhere:
             apply_and_leave(elsewhere, 1)
-            with pytest.raises(gq.InvalidArgumentError, match="the chief's process"):
+            with pytest.raises(gq.InvalidArgumentError, match="only the chief can call run"):
                 elsewhere.run(1)
         assert elsewhere.closed
         assert sync.run(1, timeout=TIMEOUT) == 1
@@ -51,7 +51,7 @@ def test_process_of_workers_only_cannot_run_and_closes_only_its_own_handle(make)
     other = make_acc(make, 1, shared_name=name)
     with gq.SyncReplicas(other, 1, num_workers=1, update=None) as sync:
         apply_and_leave(sync, 0)
-        with pytest.raises(gq.InvalidArgumentError, match="update= was given"):
+        with pytest.raises(gq.InvalidArgumentError, match="the process that passed update="):
             sync.run(1)
         assert sync.params is None
     assert other.closed
@@ -89,7 +89,7 @@ def test_signatures_are_the_specified_ones():
         ("all-" + "9" * 5000, {}, "with a number b, got 'all-999"),
         ("all--1", {}, "got 'all--1'"),
         ("All", {}, "got 'All'"),
-        ("all-3", {}, "expected to spare fewer than num_workers=3"),
+        ("all-3", {}, "with b less than num_workers=3"),
         (1, {"num_workers": 0}, "num_workers: expected 1 or more, got 0"),
         (1, {"max_per_worker": 0}, "max_per_worker: expected 1 or more, got 0"),
         (1, {"num_workers": 4}, "made with expected_workers=4, max_per_worker=1, got expected_workers=3"),
@@ -99,7 +99,7 @@ def test_signatures_are_the_specified_ones():
         (1, {"update": "adam"}, "got 'adam'; for another kind of optimizer, write a function that"),
         (1, {"update": lambda: None}, "update: expected a function of the gradient"),
         (1, {"update": lambda a, b, c: None}, "with 3 required arguments"),
-        (1, {"params": {}}, "params: expected None with a function"),
+        (1, {"params": {}}, "params: expected None, because update= is a function"),
         (1, {"group": "emb"}, "group: expected an AccumulatorGroup or an accumulator, got 'emb'"),
     ],
 )
@@ -119,7 +119,7 @@ def test_group_that_does_not_know_its_workers_is_rejected_and_told_how(make):
 
 def test_several_gradients_of_a_worker_are_asked_for_twice_and_each_rejection_says_so(make):
     acc = make_acc(make, 3, max_per_worker=2)
-    with pytest.raises(gq.InvalidArgumentError, match="give max_per_worker=, to the group too"):
+    with pytest.raises(gq.InvalidArgumentError, match="increase max_per_worker here and in the group"):
         gq.SyncReplicas(acc, 5, num_workers=3, update=ignore)
     with pytest.raises(gq.InvalidArgumentError, match="or pass the group's values here"):
         gq.SyncReplicas(acc, 3, num_workers=3, update=ignore)
@@ -138,7 +138,7 @@ def test_run_and_worker_reject_what_cannot_be(make, run_thread):
             sync.run(1, timeout=-1)
         run = run_thread(sync.run, 1)
         wait_for_waiters(acc, 1)
-        with pytest.raises(gq.InvalidArgumentError, match="run: expected one at a time"):
+        with pytest.raises(gq.InvalidArgumentError, match="run: another call is still running"):
             sync.run(1)
         sync.close()
         assert run.result() == 0

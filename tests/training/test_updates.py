@@ -124,7 +124,7 @@ def test_transformation_never_sees_parameters_that_change_under_it():
 @pytest.mark.parametrize(
     ("params", "words"),
     [
-        (None, "params: expected the parameters that the optax transformation is to change"),
+        (None, "params: required with an optax transformation"),
         ([1], "params: expected a mapping of members to parameters, got list"),
         (
             {"emb": np.zeros((6, 2), np.float32)},
@@ -145,7 +145,7 @@ def test_ids_beyond_the_parameter_are_rejected_where_the_accumulator_did_not_kno
     table = np.zeros((3, 1), np.float32)
     acc = gq.SparseConditionalAccumulator("float32", expected_workers=1, max_per_worker=1)
     sync = gq.SyncReplicas(acc, 1, num_workers=1, update=momentum(), params=table)
-    with pytest.raises(gq.InvalidArgumentError, match="expected ids below 3, the rows of the parameter, got 3"):
+    with pytest.raises(gq.InvalidArgumentError, match="expected ids below 3, the parameter's number of rows, got 3"):
         make_round(sync, [([1, 3], np.ones((2, 1), np.float32))])
     assert not table.any()
 
@@ -287,12 +287,12 @@ def test_torch_optimizer_that_does_not_fit_is_rejected(torch):
             gq.SyncReplicas(group or two_members(), 2, num_workers=2, update=update, **options)
         return str(caught.value)
 
-    assert "knows the names of its parameters" in refused(torch.optim.SGD(model.parameters(), lr=0.1))
+    assert "has no parameter names" in refused(torch.optim.SGD(model.parameters(), lr=0.1))
     assert "a parameter named 'emb'" in refused(torch.optim.SGD([("bias", model.bias)], lr=0.1))
     wrong = torch.optim.SGD([("emb", model.emb), ("bias", model.other)], lr=0.1)
-    assert "params['bias']: expected what fits DenseSpec" in refused(wrong)
+    assert "params['bias']: expected an array that matches DenseSpec" in refused(wrong)
     acc = gq.SparseConditionalAccumulator("float32", (6, 2), expected_workers=2, max_per_worker=1)
-    assert "an optimizer of one parameter" in refused(torch.optim.SGD(model.parameters(), lr=0.1), acc)
+    assert "an optimizer with one parameter" in refused(torch.optim.SGD(model.parameters(), lr=0.1), acc)
     sgd = torch.optim.SGD(model.parameters(), lr=0.1)
     gq.SyncReplicas(two_members(), 2, num_workers=2, update=sgd, params={"emb": model.emb, "bias": model.bias})
 

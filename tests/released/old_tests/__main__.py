@@ -57,6 +57,17 @@ REPLACEMENTS = {
     # The TensorFlow adapter has a second thread that lasts as long as the process.
     '"finalizers" not in thread.name': '"finalizers" not in thread.name and "watchdog" not in thread.name',
     # This is wording in logs and in the command's output, which is not part of the compatibility promise.
+    "expected a Ray that has {name}, got {ray.__version__}": "Ray {ray.__version__} does not have {name}",
+    "the connection to Ray that this handle was made over has ended; make": (
+        "this handle's connection to Ray has ended; create"
+    ),
+    "had been judged already": "was already processed",
+    "expected to spare fewer than": "with b less than",
+    "expected None with a function": "expected None, because update= is a function",
+    "knows the names of its parameters": "has no parameter names",
+    "expected what fits DenseSpec": "expected an array that matches DenseSpec",
+    '"an optimizer of one parameter"': '"an optimizer with one parameter"',
+    "expected the parameters that the optax transformation is to change": "required with an optax transformation",
     "GiB; the most is 4": "GiB; the limit is 4",
     "pairs of neighbours": "pairs of neighbors",
     "a study compares regimes of threads": "a study uses only threads",

@@ -117,7 +117,7 @@ def replicas_train(server, target):
 
     def work(number):
         with sync, sync.worker(number) as worker:
-            with pytest.raises(gq.InvalidArgumentError, match="chief's process"):
+            with pytest.raises(gq.InvalidArgumentError, match="only the chief can call run"):
                 sync.run(1)
             for _ in worker:
                 worker.apply(([0], [[number - table[0, 0]]]))

@@ -37,7 +37,7 @@ def test_missing_name_that_we_can_do_without_is_logged_once(ray, monkeypatch, ca
         patch.delattr(name)
         assert [use(), use()] == [expected, expected]
     (message,) = caplog.messages
-    assert f"expected a Ray that has {name}, got {ray.__version__}" in message
+    assert f"Ray {ray.__version__} does not have {name}" in message
 
 
 @pytest.mark.frameworks
@@ -51,7 +51,7 @@ def test_local_cluster_that_cannot_be_kept_on_loopback_does_not_start(ray, monke
 
 @pytest.mark.frameworks
 def test_handle_without_an_id_is_named(ray):
-    with pytest.raises(ImportError, match=r"expected a Ray that has ActorHandle\._actor_id"):
+    with pytest.raises(ImportError, match=r"does not have ActorHandle\._actor_id"):
         _compat.actor_id(object())
 
 

@@ -59,7 +59,7 @@ def test_shutdown_ends_what_is_pending_and_the_next_cluster_has_rounds_of_its_ow
         "UnavailableError UnavailableError UnavailableError",
         "False",
         "0",
-        "the connection to Ray that this handle was made over has ended; make a new handle",
+        "this handle's connection to Ray has ended; create a new handle",
     ], run.stderr
 
 

@@ -97,7 +97,7 @@ def test_round_that_cannot_be_reached_is_unavailable(make, name, monkeypatch):
 
     with monkeypatch.context() as patch:
         patch.setattr(session.Client, "open", fail)
-        with pytest.raises(gq.UnavailableError, match="is ending") as caught:
+        with pytest.raises(gq.UnavailableError, match="is shutting down") as caught:
             gq.attach(name, Target(start_timeout=0))
     assert caught.type is gq.UnavailableError
 
@@ -159,7 +159,7 @@ def test_detached_round_outlives_its_last_handle(name):
     again = gq.attach(name, "ray")
     assert_rows(again.take_grad(1, timeout=TIMEOUT), [1], [1])
     again.close(for_all=True)
-    with pytest.raises(gq.InvalidArgumentError, match="no such round"):
+    with pytest.raises(gq.InvalidArgumentError, match="no open accumulator has that name"):
         gq.attach(name, "ray")
 
 

@@ -60,7 +60,7 @@ def test_ctrl_c_before_a_gradient_is_submitted_leaves_nothing_on_the_shards(make
 
 @pytest.mark.parametrize(
     ("interrupts", "note"),
-    [(1, "the gradient had been judged already: ACCEPTED"), (2, "whether the gradient counts is not known")],
+    [(1, "the gradient was already processed: ACCEPTED"), (2, "whether the gradient counts is not known")],
 )
 def test_ctrl_c_after_a_gradient_was_accepted_or_rejected_says_so(make, monkeypatch, interrupts, note):
     acc = make()

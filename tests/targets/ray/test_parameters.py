@@ -88,7 +88,7 @@ def test_keyed_member_rejects_bounds():
     members = {"emb": gq.SparseSpec("float32", (None, 2), keyed=True)}
     with (
         gq.AccumulatorGroup(members, target=Target(2, bounds=[5])) as group,
-        pytest.raises(gq.InvalidArgumentError, match="expected a Target without bounds="),
+        pytest.raises(gq.InvalidArgumentError, match="use a Target without bounds="),
     ):
         gq.Parameters(group, SGD())
 
@@ -161,7 +161,7 @@ def test_update_that_ctrl_c_interrupts_is_made_whole_and_close_saves_it(group, t
 def test_second_parameters_attach_and_the_tables_last_until_both_have_closed(group):
     first = gq.Parameters(group, SGD(1.0))
     step(first)
-    with pytest.raises(gq.InvalidArgumentError, match="emb: expected SGD, as in the Parameters that this group has"):
+    with pytest.raises(gq.InvalidArgumentError, match="emb: expected SGD, as in this group's existing Parameters"):
         gq.Parameters(group, Adagrad())
     second, handle = gq.Parameters(group, SGD(2.0), init=gq.init.Uniform(5, 6)), pickle.loads(pickle.dumps(first))
     first.close()
@@ -235,7 +235,7 @@ def test_folder_that_the_shards_do_not_share_is_rejected_and_keeps_its_checkpoin
         before, write = test_checkpoints.files_in(ours), params._store._maker.ask
         shutil.copytree(ours, theirs)
         monkeypatch.setattr(params._store._maker, "ask", lambda method, *_: write(method, str(theirs)))
-        with pytest.raises(OSError, match="a folder that the chief and all shards reach"):
+        with pytest.raises(OSError, match="must be shared by the chief and all shards"):
             params.save(ours)
         monkeypatch.undo()
     assert test_checkpoints.files_in(ours) == before
@@ -268,9 +268,7 @@ def test_rollback_never_loads_the_checkpoint_of_another_run(group, tmp_path):
         gq.Parameters(gq.AccumulatorGroup(MEMBERS), SGD(), init={"bias": [9.0]}).save(tmp_path)
         lose_tables(group)
         for call in (lambda: step(params), lambda: params.export("bias")):
-            with pytest.raises(
-                gq.UnavailableError, match="no longer has this training's checkpoint, but that of step 0"
-            ):
+            with pytest.raises(gq.UnavailableError, match="no longer has this training run's checkpoint.* of step 0"):
                 call()
         params.load(tmp_path)
         assert params.export("bias").tolist() == [9]
@@ -369,7 +367,7 @@ def test_dead_shard_takes_all_back_to_the_checkpoint_or_every_call_says_so(
 
         update = run_thread(params.update, 1)
         ray_cluster.kill(shards[1], no_restart=False)
-        with pytest.raises(gq.UnavailableError, match="gone back to the checkpoint of step 2") as caught:
+        with pytest.raises(gq.UnavailableError, match="rolled back to the checkpoint of step 2") as caught:
             update.result()
         assert (caught.value.step, params.step, group.global_step, group.published_step) == (2, 2, 2, 2)
         assert handle.export("emb").tolist() == [[-2]] * 6

@@ -246,7 +246,7 @@ def test_round_whose_shards_do_not_come_back_is_an_error_and_no_wait_without_end
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Recovery, "_begin_first", lambda self: asyncio.sleep(0, no_shards(self)))
-        with pytest.raises(gq.UnavailableError, match="does not come back"):
+        with pytest.raises(gq.UnavailableError, match="did not recover in time"):
             asyncio.run(wait())
 
 
@@ -270,7 +270,7 @@ def test_file_of_a_round_belongs_to_one_job_until_that_ends(tmp_path):
     pytest.importorskip("safetensors")
     first, second = (checkpoints.CheckpointFile(str(tmp_path), "emb") for _ in range(2))
     assert first.load(0) is None
-    with pytest.raises(gq.InvalidArgumentError, match="another Ray job keeps a round of that name"):
+    with pytest.raises(gq.InvalidArgumentError, match="another Ray job is saving an accumulator with that name"):
         second.load(0)
     second.remove()
     assert [file.name for file in tmp_path.iterdir()] == ["emb.lock"]
@@ -298,5 +298,5 @@ def test_file_that_no_round_on_ray_has_left_is_rejected(tmp_path):
     pytest.importorskip("safetensors")
     with gq.SparseConditionalAccumulator("float32") as acc:
         acc.save(tmp_path / "emb.safetensors")
-    with pytest.raises(gq.InvalidArgumentError, match="move the file away"):
+    with pytest.raises(gq.InvalidArgumentError, match="move the file elsewhere"):
         checkpoints.CheckpointFile(str(tmp_path), "emb").load(0)

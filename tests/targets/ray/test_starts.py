@@ -35,7 +35,7 @@ def check_mean(acc):
 
 
 def test_folder_that_cannot_be_made_is_rejected_and_the_next_round_has_its_own_spec(ray_cluster, name):
-    with pytest.raises(gq.InvalidArgumentError, match="folder: expected one that can be made"):
+    with pytest.raises(gq.InvalidArgumentError, match="folder: the directory cannot be created"):
         sparse(name, durability="checkpoint", folder=f"{__file__}/below")
     assert named(ray_cluster, name) == []
     with sparse(name, "MEAN") as acc:
