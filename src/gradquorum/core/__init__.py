@@ -1,1 +1,1 @@
-"""The accumulator's state machine and arithmetic, shared by all targets. It imports no target and no adapter."""
+"""The accumulator's state machine and arithmetic, which are the same for threads, server processes and Ray."""

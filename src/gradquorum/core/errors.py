@@ -185,7 +185,7 @@ class UnavailableError(GradQuorumError, ConnectionError):
 
 
 class GradientsLostError(UnavailableError):
-    """An accumulator with `Parameters` has lost a worker's gradients. A `SyncReplicas` worker recomputes them."""
+    """An accumulator that updates `Parameters` lost a worker's gradients. A `SyncReplicas` worker recomputes them."""
 
 
 class ParametersLostError(UnavailableError):

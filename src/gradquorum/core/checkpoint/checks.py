@@ -31,34 +31,38 @@ def check_contribution(where: str, header: ContributionHeader, spec: RoundSpec) 
     if header.num_gradients != 1:
         if not options.compacts:
             raise InvalidArgumentError(
-                f"state: {where}: expected one gradient, as nothing is merged before a take, got {header.num_gradients}"
+                f"state: {where}: expected one gradient, got a sum of {header.num_gradients}, but this accumulator "
+                "does not sum gradients before take_grad"
             )
         if header.worker is not None:
-            raise InvalidArgumentError(f"state: {where}: expected no worker of a merged prefix, got {header.worker!r}")
+            raise InvalidArgumentError(
+                f"state: {where}: expected no worker for a sum of gradients, got {header.worker!r}"
+            )
     elif header.worker is None and options.order == "worker":
-        raise InvalidArgumentError(f"state: {where}: expected a worker, as order='worker' is set")
+        raise InvalidArgumentError(f"state: {where}: the gradient has no worker, but order='worker' requires one")
     if header.sequence is not None and header.worker is None:
         raise InvalidArgumentError(f"state: {where}: expected a worker for sequence {header.sequence}")
     if header.lag and not (policy.weighs and header.lag <= min(policy.max_lag, _MAX_LAG)):
-        raise InvalidArgumentError(f"state: {where}: expected a lag that {policy!r} weighs, got {header.lag}")
+        raise InvalidArgumentError(f"state: {where}: {policy!r} cannot weight a gradient with lag {header.lag}")
 
 
 def check_accepted(accepted: Mapping[Worker, int], log: Sequence[Contribution], spec: RoundSpec) -> None:
-    """Check the per-worker gradient counts against a log. A merged prefix does not record its workers."""
+    """Check the per-worker gradient counts against a log, whose merged prefix does not record its workers."""
     options, number = spec.options, num_gradients_of(log)
     named = dict(_by_worker(log))
     if _is_unmerged(log) and accepted != named:
-        raise InvalidArgumentError(f"state: expected the counts of gradients by worker {named}, got {accepted}")
+        raise InvalidArgumentError(f"state: expected the per-worker gradient counts {named}, got {accepted}")
     total = sum(accepted.values())
     if total > number or any(accepted.get(worker, 0) < count for worker, count in named.items()):
         raise InvalidArgumentError(
-            f"state: expected {number} gradients, some of them of {named}, got those of {accepted}"
+            f"state: expected per-worker gradient counts of at least {named} and at most {number} in total, "
+            f"got {accepted}"
         )
     if options.max_per_worker is None:
         return
     if total != number or any(not 0 < count <= options.max_per_worker for count in accepted.values()):
         raise InvalidArgumentError(
-            f"state: expected {number} gradients, 1 to max_per_worker={options.max_per_worker} of each worker, "
+            f"state: expected {number} gradients, 1 to max_per_worker={options.max_per_worker} from each worker, "
             f"got {accepted}"
         )
 
@@ -79,11 +83,11 @@ def check_deferred(deferred: Sequence[Contribution], spec: RoundSpec) -> None:
     """Check the gradients that are deferred to the next round."""
     most = spec.options.max_per_worker
     if deferred and not spec.policy.defers:
-        raise InvalidArgumentError("state: expected no deferred gradients, as the policy defers none")
+        raise InvalidArgumentError("state: there are deferred gradients, but the staleness policy is not Defer()")
     if any(contribution.num_gradients != 1 for contribution in deferred):
-        raise InvalidArgumentError("state: expected single gradients among the deferred ones")
+        raise InvalidArgumentError("state: a deferred entry is a sum of gradients, but must be a single gradient")
     if most is not None and any(count > most for count in _by_worker(deferred).values()):
-        raise InvalidArgumentError(f"state: expected at most max_per_worker={most} deferred gradients of each worker")
+        raise InvalidArgumentError(f"state: expected at most max_per_worker={most} deferred gradients per worker")
 
 
 def check_workers(workers: Sequence[Worker], log: Sequence[Contribution], spec: RoundSpec) -> None:
@@ -92,7 +96,9 @@ def check_workers(workers: Sequence[Worker], log: Sequence[Contribution], spec: 
     fits = len(set(workers)) == len(workers) and named.keys() <= set(workers)
     fits = fits and len(workers) <= (len(named) if _is_unmerged(log) else num_gradients_of(log))
     if not fits or (most is not None and any(count > most for count in named.values())):
-        raise InvalidArgumentError(f"state: expected the workers of an undelivered round, {dict(named)}, got {workers}")
+        raise InvalidArgumentError(
+            f"state: the workers of an undelivered round, {workers}, do not match its gradient counts, {dict(named)}"
+        )
 
 
 def _is_unmerged(log: Sequence[Contribution]) -> bool:
@@ -104,5 +110,5 @@ def num_gradients_of(log: Sequence[Contribution]) -> int:
     """Return how many gradients a log holds."""
     number = sum(contribution.num_gradients for contribution in log)
     if number > MAX_INT64:
-        raise InvalidArgumentError(f"state: expected a count of gradients in int64, got {number}")
+        raise InvalidArgumentError(f"state: the number of gradients, {number}, does not fit in int64")
     return number

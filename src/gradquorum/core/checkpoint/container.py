@@ -2,8 +2,8 @@
 
 The format is an 8-byte length, a JSON header of that length, and the concatenated arrays. Our header begins with
 `_OPENING` and eight hex digits. These digits are the CRC-32 of all bytes, including the length, computed while the
-digits are still zeros. The safetensors package can read the result. We do not use it, because it can neither stream nor
-embed a checksum.
+digits are still zeros. The safetensors package can read the result. We do not use that package, because it can neither
+stream nor embed a checksum.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ def make_header(arrays: Mapping[str, NDArray[Any]], metadata: Mapping[str, str])
     try:
         text_bytes = msgspec.json.encode(entries)
     except ValueError as error:
-        raise InvalidArgumentError(f"expected names and metadata that UTF-8 can hold: {error}") from error
+        raise InvalidArgumentError(f"an array name or the metadata cannot be encoded as UTF-8: {error}") from error
     text_bytes += b" " * (-len(text_bytes) % 8)
     if len(text_bytes) > MAX_HEADER_BYTES:
         raise InvalidArgumentError(
@@ -114,7 +114,7 @@ def read_content(file: IO[bytes], num_bytes: int) -> Content:
     header = file.read(_LENGTH_BYTES)
     length = int.from_bytes(header, "little")
     if length > min(num_bytes - _LENGTH_BYTES, MAX_HEADER_BYTES):
-        raise DamageError(f"{num_bytes} bytes have no room for a header of {length}")
+        raise DamageError(f"its header length, {length} bytes, is too large for {num_bytes} bytes of data")
     header += file.read(length)
     try:
         raw = msgspec.json.decode(header[_LENGTH_BYTES:], type=dict[str, msgspec.Raw])
@@ -130,9 +130,9 @@ def read_content(file: IO[bytes], num_bytes: int) -> Content:
         end += file.readinto(content)  # type: ignore[attr-defined]
         crc = zlib.crc32(content, crc)
     if end != room:
-        raise DamageError(f"its header describes {end} bytes of arrays, but it has {room}")
+        raise DamageError(f"its header describes {end} bytes of arrays, but {room} bytes follow it")
     if CHECKSUM in metadata and metadata[CHECKSUM] != f"{crc:08x}":
-        raise DamageError(f"it was written with the checksum {metadata[CHECKSUM]!r}, but has '{crc:08x}'")
+        raise DamageError(f"its stored checksum is {metadata[CHECKSUM]!r}, but the computed one is '{crc:08x}'")
     return Content(arrays, metadata)
 
 
@@ -147,7 +147,7 @@ def _in_file_order(arrays: Mapping[str, NDArray[Any]]) -> list[tuple[str, NDArra
 def _code_of(name: str, dtype: np.dtype[Any]) -> str:
     code = _CODES.get(dtype) or (_BFLOAT16 if dtype.name == "bfloat16" else _CODES.get(dtype.newbyteorder("<")))
     if code is None:
-        raise InvalidArgumentError(f"{name}: expected a dtype that safetensors can hold, got {dtype.name}")
+        raise InvalidArgumentError(f"{name}: expected a dtype that safetensors supports, got {dtype.name}")
     return code
 
 
@@ -171,4 +171,4 @@ def _allocate(name: str, entry: _Entry, start: int, room: int) -> NDArray[Any]:
     try:
         return np.empty(entry.shape, dtype)
     except (ValueError, OverflowError) as error:  # The array is empty, but its dims are too many or too large.
-        raise DamageError(f"{name!r} has the shape {entry.shape}") from error
+        raise DamageError(f"{name!r} has the invalid shape {entry.shape}") from error

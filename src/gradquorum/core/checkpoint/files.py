@@ -88,7 +88,9 @@ def replacing(target: str, *, mode: int = 0o666, suffix: str) -> Iterator[IO[byt
     try:
         sync_folder(folder)
     except OSError as error:  # It is too late to raise: the old file is already replaced.
-        _logger.warning("%s is saved, but a power cut may undo that: its folder was not synced: %s", target, error)
+        _logger.warning(
+            "%s was saved, but may not survive a power failure: its folder was not synced: %s", target, error
+        )
 
 
 def read_arrays(path: str | os.PathLike[str]) -> Content:
@@ -136,8 +138,8 @@ def read_linked(path: str | os.PathLike[str]) -> tuple[State, Link | None]:
             return replay(state, read_records(file, num_bytes, link)), link
     except FileNotFoundError as error:
         raise InvalidArgumentError(
-            f"{as_file_path(path)}: expected its journal {journal}, which holds its latest gradients, got no such "
-            "file: the checkpoint is damaged. Always copy or move both files together"
+            f"{as_file_path(path)}: the checkpoint is damaged: its journal {journal}, which holds the latest "
+            "gradients, is missing. Always copy or move both files together"
         ) from DamageError(error)
 
 
@@ -150,7 +152,7 @@ def _read_snapshot(path: str | os.PathLike[str]) -> Content:
     with _reading(path) as (file, num_bytes):
         content = read_content(file, num_bytes)
         if content.metadata.get("format") != _FORMAT:
-            raise DamageError("it is a safetensors file, but not of an accumulator")
+            raise DamageError("it is a safetensors file, but not an accumulator checkpoint")
         if CHECKSUM not in content.metadata and not _is_format_1(content):
             raise DamageError("it has no checksum")
         return content
@@ -179,7 +181,7 @@ def _reading(path: str | os.PathLike[str]) -> Iterator[tuple[IO[bytes], int]]:
             yield file, status.st_size
         except DamageError as error:
             raise InvalidArgumentError(
-                f"{where}: expected a checkpoint of gradquorum, got a damaged or foreign file: {error}"
+                f"{where}: the file is damaged or is not a gradquorum checkpoint: {error}"
             ) from error
         except MemoryError as error:
             raise ResourceExhaustedError(f"no memory to read the {status.st_size:,} bytes of {where}") from error

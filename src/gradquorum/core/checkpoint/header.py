@@ -47,7 +47,7 @@ class BatchHeader(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class MarksHeader(msgspec.Struct, forbid_unknown_fields=True):
-    """The sequence numbers recently seen from a worker, which identify duplicate gradients; see `Marks`."""
+    """The sequence numbers recently seen from a worker, which identify duplicate gradients (`dedup.Marks`)."""
 
     worker: Worker
     highest: Count
@@ -84,7 +84,7 @@ def check_worker_can_be_saved(worker: Worker) -> None:
         msgspec.json.encode(worker)
     except ValueError as error:
         raise InvalidArgumentError(
-            f"worker: expected one that JSON can hold, as this server keeps checkpoints: {error}"
+            f"worker: the name cannot be encoded as JSON, which this server's checkpoints require: {error}"
         ) from error
 
 
@@ -101,7 +101,7 @@ def to_json(header: Header) -> bytes:
     try:
         return msgspec.json.encode(header)
     except ValueError as error:
-        raise InvalidArgumentError(f"state: expected workers that JSON can hold: {error}") from error
+        raise InvalidArgumentError(f"state: a worker's name cannot be encoded as JSON: {error}") from error
 
 
 def version_of(state: Mapping[str, Any]) -> int:
@@ -130,8 +130,10 @@ def header_of(state: Mapping[str, Any]) -> Header:
 def _decode(state: Mapping[str, Any], schema: type[S]) -> S:
     array = state.get(HEADER) if isinstance(state, Mapping) else None
     if not isinstance(array, np.ndarray) or array.dtype != np.uint8 or array.ndim != 1:
-        raise InvalidArgumentError(f"state: expected a mapping with {HEADER!r} in uint8, as state_dict() returns it")
+        raise InvalidArgumentError(
+            f"state: expected a mapping with a uint8 array {HEADER!r}, as returned by state_dict()"
+        )
     try:
         return msgspec.json.decode(array.tobytes(), type=schema)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise InvalidArgumentError(f"state: expected the header of a saved round: {error}") from error
+        raise InvalidArgumentError(f"state: the header is not that of a saved accumulator: {error}") from error

@@ -142,7 +142,7 @@ def read_records(file: IO[bytes], num_bytes: int, link: Link) -> Iterator[State]
 
 
 def replay(state: State, records: Iterable[State]) -> State:
-    """Apply journal records to a state, and return the result. Consistency is checked later, in `decode`."""
+    """Apply journal records to a state, and return the result. Consistency is checked later, in `state.decode`."""
     header, result = header_of(state), dict(state)
     accepted, members = dict(header.accepted), dict(header.members)
     marks = {one.worker: one for one in header.marks}
@@ -154,7 +154,7 @@ def replay(state: State, records: Iterable[State]) -> State:
                 log, index, part = name.split(".", 2)
                 result[f"{log}.{offsets[log] + int(index)}.{part}"] = record[name]
         except (KeyError, ValueError) as error:
-            raise DamageError(f"a record holds no changes of a round: {error}") from error
+            raise DamageError(f"a record does not describe changes to an accumulator: {error}") from error
         header.log += changes.log
         header.deferred += changes.deferred
         header.step, header.published_step, header.num_stale = changes.step, changes.published_step, changes.num_stale

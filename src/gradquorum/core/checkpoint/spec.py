@@ -68,7 +68,7 @@ def check_same(saved: SavedSpec | str, spec: RoundSpec) -> None:
     ours = to_saved(spec)
     if saved != (_as_text(ours) if isinstance(saved, str) else ours):
         got = saved if isinstance(saved, str) else _as_text(saved)
-        raise InvalidArgumentError(f"state: expected one of {_as_text(ours)}, got one of {got}")
+        raise InvalidArgumentError(f"state: expected the state of {_as_text(ours)}, got the state of {got}")
 
 
 def _plain(option: Any) -> Any:

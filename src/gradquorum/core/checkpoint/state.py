@@ -9,7 +9,8 @@ name of an array says where it belongs:
 
 * ``"log.3.0.rows"``: contribution 3 of the current step, member 0.
 * ``"deferred.3.0.rows"``: the same among the late gradients that are kept for the next step.
-* ``"undelivered.1.3.0.rows"``: the same in log 1 of those that reached a quorum, but that `take_grad` has not returned.
+* ``"undelivered.1.3.0.rows"``: the same in undelivered log 1. A log is *undelivered* if it reached its quorum, but
+  `take_grad` has not returned it yet.
 
 All arrays are plain NumPy arrays, so any array format can store them.
 
@@ -88,7 +89,7 @@ def encode(snapshot: Snapshot, spec: RoundSpec, reducers: Sequence[Any]) -> dict
 
 
 def decode(state: Mapping[str, Any], spec: RoundSpec, reducers: Sequence[Any]) -> Snapshot:
-    """Validate a state and deserialize it to a snapshot, whose blocks are made by `reducers`.
+    """Validate a state and deserialize it to a snapshot, whose blocks are built by the engine's `reducers`.
 
     Raises:
         InvalidArgumentError: the state is invalid, or has a different spec.
@@ -102,7 +103,7 @@ def decode(state: Mapping[str, Any], spec: RoundSpec, reducers: Sequence[Any]) -
     for prefix, log in _logs(header.log, header.deferred, undelivered):
         logs[prefix] = [_contribution(f"{prefix}.{i}", one, by_block, spec, reducers) for i, one in enumerate(log)]
     if by_block:
-        raise InvalidArgumentError(f"state: expected no arrays beside its gradients', got {next(iter(by_block))!r}")
+        raise InvalidArgumentError(f"state: unexpected array {next(iter(by_block))!r}, which belongs to no gradient")
     log, deferred = logs["log"], tuple(logs["deferred"])
     check_deferred(deferred, spec)
     _row_shapes(deferred, spec)
@@ -190,7 +191,7 @@ def _num_elements(row_shape: tuple[int, ...], item_bytes: int) -> int:
 def _check_rows(member: AbstractSpec, parts: SparseParts) -> None:
     declared = member.shape
     if not member.keyed and len(parts.indices) and parts.indices[0] < 0:
-        raise InvalidArgumentError("indices: expected ascending ids from 0 on")
+        raise InvalidArgumentError("indices: expected non-negative ids in ascending order")
     rows = declared[0] if declared else None
     if rows is not None and len(parts.indices) and parts.indices[-1] >= rows:
         raise InvalidArgumentError(f"indices: expected ids below {rows}, got {parts.indices[-1]}")
@@ -199,7 +200,7 @@ def _check_rows(member: AbstractSpec, parts: SparseParts) -> None:
 def _batch(step: int, workers: tuple[Worker, ...], log: list[Contribution], spec: RoundSpec) -> Batch:
     """Validate and build the record of a log that reached its quorum, but that `take_grad` has not returned."""
     if not log:
-        raise InvalidArgumentError("state: expected gradients in an undelivered round")
+        raise InvalidArgumentError("state: an undelivered round has no gradients")
     check_workers(workers, log, spec)
     num_bytes = sum(contribution.num_bytes for contribution in log)
     return Batch(log, _row_shapes(log, spec), num_gradients_of(log), num_bytes, step, 0, workers)
@@ -210,7 +211,7 @@ def _row_shapes(log: Sequence[Contribution], spec: RoundSpec) -> RowShapes:
     row_shapes: RowShapes = (None,) * len(spec.members)
     for contribution in log:
         if conflict(row_shapes, contribution.row_shapes) is not None:
-            raise InvalidArgumentError("state: expected gradients of one row shape")
+            raise InvalidArgumentError("state: the gradients have different row shapes")
         row_shapes = merged_row_shapes(row_shapes, contribution.row_shapes)
     for row_shape, member in zip(row_shapes, spec.members.values(), strict=True):
         if row_shape is None or not member.shape:

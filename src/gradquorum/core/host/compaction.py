@@ -109,7 +109,7 @@ class Compactor:
                 trim_large()
 
     def _merged_prefix(self, prefix: Prefix, growth: float | None) -> tuple[Contribution | None, float]:
-        """Return the merged prefix, or None if merging does not pay, and the log size at which to check again.
+        """Return the merged prefix, or None if it is not worth merging, and the log size for the next check.
 
         Callers pass `growth` only when they need to free memory. The sum is then dropped unless it is smaller than the
         prefix. It can be larger, because it also stores counts and may have a wider dtype.

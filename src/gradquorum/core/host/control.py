@@ -142,7 +142,7 @@ class Discard(Operation[int], frozen=True):
 
 
 class BindParameters(Operation[None], frozen=True):
-    """From now on, reject gradients that do not match the `Parameters`: other row shapes, or a future step."""
+    """From now on, reject gradients with a future step, or with a row shape that the `Parameters` do not have."""
 
     def run(self, round_: Round, handle: Handle) -> None:
         round_.bind_parameters(handle)
@@ -183,7 +183,7 @@ class GetRecording(Operation[Recording], frozen=True):
 
 
 class GetWaitStats(Operation[WaitStats], frozen=True):
-    """The values for the progress message of a take that waits long."""
+    """The values for the progress message that a take logs during a long wait."""
 
     def run(self, round_: Round, handle: Handle) -> WaitStats:
         return round_.wait_stats()

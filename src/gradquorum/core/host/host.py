@@ -51,7 +51,7 @@ from gradquorum.core.values.receipts import ApplyReceipt
 class RoundHost:
     """A `Round` with its reducers. It turns gradients into blocks, compacts the log, and merges complete rounds.
 
-    This class has no lock; the `Round` has it. After `__init__`, the only changes are `low_memory` and single, atomic
+    Only the `Round` has a lock. After `__init__`, the only changes are `low_memory` and single, atomic
     calls on the set `coroutines`.
     """
 
@@ -214,7 +214,7 @@ class RoundHost:
                 receipt = self.round.offer(handle, contribution, options.local_step)
             except ClosedError:
                 if has_waited:  # The handle was closed just as the wait for memory ended.
-                    raise CancelledError("apply was cancelled while it waited for room") from None
+                    raise CancelledError("apply was cancelled while it waited for memory") from None
                 raise
             if receipt is not None:
                 return receipt
@@ -301,7 +301,7 @@ class RoundHost:
 
         By default, the current workers are kept. Pass `rejoin` when restoring into a new accumulator. The workers that
         were live in the state must then join again, because they may have died since. Workers that had left stay marked
-        as having left. But if every worker had left, a new training run is starting, so none is remembered.
+        as having left. But if every worker had left, a new training run is starting, so all are forgotten.
 
         Raises:
             InvalidArgumentError: the state is invalid or has a different configuration, or the accumulator holds
@@ -351,7 +351,7 @@ class RoundHost:
                     members.append(self._reducers[i].merge(blocks, shape, batch.num_gradients))
         except MemoryError as error:
             raise ResourceExhaustedError(
-                f"no memory for the result: {describe_memory_error(error)}; the round is kept whole for the next take"
+                f"no memory for the result: {describe_memory_error(error)}; the gradients are kept for the next call"
             ) from error
         if self._defers:  # Late gradients have moved into the new log. Compact now, in case no apply follows.
             self._compactor.look(self.round)

@@ -59,7 +59,7 @@ def check_sequence(worker: int | str | None, sequence: Any) -> int:
     """Validate a gradient's sequence number and return it as an int."""
     number = as_integer("sequence", sequence)
     if worker is None:
-        raise InvalidArgumentError(f"sequence: expected it together with worker=, got sequence={number} alone")
+        raise InvalidArgumentError(f"sequence: got sequence={number} without a worker; pass worker= too")
     if number < 0:
         raise InvalidArgumentError(f"sequence: expected 0 or more, got {number}")
     return number
@@ -71,7 +71,7 @@ def check_weight(weight: Any, dtypes: Sequence[Any]) -> float:
     if not dtypes:
         if weight == 1:
             return 1.0
-        raise InvalidArgumentError(f"weight: expected none unless reduction_type is 'MEAN_BY_WEIGHT', got {weight}")
+        raise InvalidArgumentError(f"weight: got {weight}, but weights require reduction_type='MEAN_BY_WEIGHT'")
     if weight == 0:
         return 0.0
     try:

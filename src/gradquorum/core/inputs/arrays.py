@@ -20,8 +20,8 @@ from gradquorum.core.inputs.frameworks import check_concrete, from_torch, is_ten
 
 MAX_INT64 = 2**63 - 1
 _HASHES = (
-    "Ids have 63 bits, except in a group's SparseSpec(..., keyed=True). Use that for hashes, or write {}, or take them "
-    "modulo the table's number of rows, if it is declared"
+    "Ids are limited to 63 bits. For hashes, use a group with SparseSpec(..., keyed=True), mask them with {}, or "
+    "reduce them modulo the table's number of rows, if it is declared"
 )
 HASHES_IN_ARRAY = _HASHES.format("`np.asarray(ids).astype(np.int64) & (2**63 - 1)`")
 _HASHES_IN_LIST = _HASHES.format("`[int(i) & (2**63 - 1) for i in ids]`")
@@ -50,7 +50,7 @@ def as_values(
     if is_array and not convert_arrays:
         raise InvalidDTypeError(
             f"{what}: expected an array of {dtype.name}, got {array.dtype.name}; "
-            f"write {_cast_of(values, dtype)} to convert it"
+            f"use {_cast_of(values, dtype)} to convert it"
         )
     if array.size == 0 and not is_array:  # NumPy gives an empty list the dtype float64.
         return array.astype(dtype), False
@@ -213,8 +213,8 @@ def as_index_vector(indices: Any, *, keyed: bool = False) -> NDArray[np.int64]:
     if array.dtype.kind in "fO" and not is_array:  # NumPy picks these dtypes if no integer dtype holds all the ids.
         array = _keys(indices, array) if keyed else _integers(indices, array)
     if array.dtype.kind not in "iu" and not _is_narrow_integer(array.dtype):
-        # NumPy gives an empty list a float dtype.
-        advice = "" if array.size else "; for no ids at all give []"
+        # `np.array([])` has a float dtype.
+        advice = "" if array.size else "; for an empty gradient, pass []"
         raise InvalidDTypeError(f"indices: expected integers, got {array.dtype.name}{advice}")
     if array.dtype.kind == "u" and array.dtype.itemsize == 8:
         array = _cast(array, np.dtype(np.uint64))  # Copy first: the caller's array may change between check and use.
@@ -256,7 +256,7 @@ def _integers(sequence: Any, fallback: NDArray[Any]) -> NDArray[Any]:
     return np.array(numbers, np.int64)
 
 
-def as_integer(what: str, number: Any, remedy: str = "write one integer") -> int:
+def as_integer(what: str, number: Any, remedy: str = "pass a single integer") -> int:
     """Validate a scalar integer in the range of int64. `remedy` is the advice in the error for a non-scalar.
 
     Raises:
@@ -291,7 +291,7 @@ def as_real(what: str, number: Any) -> int | float:
         array = _as_array(what, number.detach() if is_torch(number) else number)[0]
         if array.ndim:
             raise InvalidArgumentError(
-                f"{what}: expected one number, got an array of shape {list(array.shape)}; write its .sum()"
+                f"{what}: expected one number, got an array of shape {list(array.shape)}; pass its .sum()"
             )
         if array.dtype.kind != "b" and _kind_rank(array.dtype) in (1, 2):
             return int(array) if _kind_rank(array.dtype) == 1 else float(array)

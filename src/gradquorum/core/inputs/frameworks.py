@@ -36,8 +36,8 @@ def from_torch(what: str, tensor: Any) -> tuple[NDArray[Any], bool]:
     A tensor on another device is copied once. A lazily conjugated or negated view is also copied.
 
     Raises:
-        InvalidArgumentError: the tensor is not dense, or has no data. Meta, traced and distributed tensors have no
-            data, nor does a tensor whose storage was freed.
+        InvalidArgumentError: the tensor is not dense, or has no data because it is a meta, traced or distributed tensor
+            or because its storage was freed.
         InvalidDTypeError: NumPy has no such dtype.
     """
     torch = sys.modules["torch"]
@@ -46,7 +46,7 @@ def from_torch(what: str, tensor: Any) -> tuple[NDArray[Any], bool]:
         if tensor.layout is not torch.strided:
             raise InvalidArgumentError(
                 f"{what}: expected a dense tensor, got one of layout {_layout_name(tensor.layout)}; "
-                "give a sparse gradient to apply_indexed_slices_grad"
+                "pass a sparse gradient to apply_indexed_slices_grad"
             )
         here = tensor.is_cpu
         if not here:
@@ -75,7 +75,7 @@ def _check_no_parameter(what: str, tensor: Any) -> None:
     """Reject a parameter that was passed instead of its gradient. Its values would be accumulated as a gradient."""
     if type(tensor) is sys.modules["torch"].nn.Parameter or type(tensor).__name__ == "SparsifiedWeight":
         raise InvalidArgumentError(
-            f"{what}: expected a gradient, got a parameter; give its .grad, or its .detach() if its values are meant"
+            f"{what}: expected a gradient, got a parameter; pass its .grad, or its .detach() to use its values"
         )
 
 
@@ -93,7 +93,7 @@ def check_concrete(what: str, value: Any) -> None:
     if is_tensorflow(value) and sys.modules["tensorflow"].is_symbolic_tensor(value):
         raise InvalidArgumentError(
             f"{what}: expected an array, got a symbolic tensor, which has no values yet; in graphs and in a "
-            "tf.function use the accumulators of gradquorum.tensorflow"
+            "tf.function, use the accumulators of gradquorum.tensorflow"
         )
 
 
@@ -114,16 +114,16 @@ def _split_torch(what: str, tensor: Any) -> tuple[Any, Any, Any]:
     torch = sys.modules["torch"]
     _check_no_parameter(what, tensor)
     if tensor.layout is not torch.sparse_coo:
-        advice = "write grad.to_sparse(1) to pick its rows that are not zero, or call gradquorum.torch.apply_grad"
+        advice = "use grad.to_sparse(1) to select its nonzero rows, or call gradquorum.torch.apply_grad"
         if tensor.layout is not torch.strided:
-            advice = "write grad.to_dense().to_sparse(1) to make one"
+            advice = "convert it with grad.to_dense().to_sparse(1)"
         raise InvalidArgumentError(
             f"{what}: expected a tensor of layout sparse_coo, got {_layout_name(tensor.layout)}; {advice}"
         )
     if tensor.sparse_dim() != 1:
         raise InvalidArgumentError(
             f"{what}: expected a sparse tensor with one sparse dimension, the rows, got {tensor.sparse_dim()}; "
-            "write grad.to_dense().to_sparse(1) to make one, or call gradquorum.torch.apply_grad"
+            "convert it with grad.to_dense().to_sparse(1), or call gradquorum.torch.apply_grad"
         )
     if tensor.requires_grad:
         tensor = tensor.detach()
@@ -135,7 +135,7 @@ def _split_bcoo(what: str, matrix: Any) -> tuple[Any, Any, Any]:
     if matrix.n_sparse != 1 or matrix.n_batch != 0:
         raise InvalidArgumentError(
             f"{what}: expected a BCOO with one sparse dimension, the rows, and no batch dimensions, got "
-            f"n_sparse={matrix.n_sparse}, n_batch={matrix.n_batch}; make it with n_dense={len(matrix.shape) - 1}"
+            f"n_sparse={matrix.n_sparse}, n_batch={matrix.n_batch}; create it with n_dense={len(matrix.shape) - 1}"
         )
     check_concrete(what, matrix.data)
     check_concrete(what, matrix.indices)

@@ -35,7 +35,7 @@ def check_group(members: Mapping[str, SparseSpec | DenseSpec], gradients: Any) -
     """Validate a group's gradient, which maps member names to gradients. Omitted members become empty."""
     if not isinstance(gradients, Mapping):
         raise InvalidArgumentError(
-            f"gradients: expected a mapping, got {type(gradients).__name__}; a group takes a mapping by member"
+            f"gradients: expected a mapping, got {type(gradients).__name__}; pass a dict from member names to gradients"
         )
     unknown = [member for member in gradients if member not in members]
     if unknown and is_torch(gradients[unknown[0]]):
@@ -50,7 +50,7 @@ def check_group(members: Mapping[str, SparseSpec | DenseSpec], gradients: Any) -
         if member not in gradients or member in left_out:
             checked.append(CheckedDense(None) if isinstance(spec, DenseSpec) else empty_sparse(spec))
         elif gradients[member] is None:
-            raise InvalidArgumentError(f"{where}expected a gradient, got None; leave out a member that has none")
+            raise InvalidArgumentError(f"{where}expected a gradient, got None; omit a member that has no gradient")
         elif isinstance(spec, DenseSpec):
             checked.append(check_dense(spec, where, gradients[member]))
         else:

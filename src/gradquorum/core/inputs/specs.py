@@ -127,7 +127,7 @@ class SparseSpec(AbstractSpec):
         object.__setattr__(self, "keyed", check_flag("keyed", keyed))
         if self.keyed and self.shape and self.shape[0] is not None:
             raise InvalidArgumentError(
-                f"shape: expected None for the rows of a keyed member, which has no size, got {self.shape}; write "
+                f"shape: a keyed member has no fixed number of rows, so shape[0] must be None, got {self.shape}; pass "
                 f"{(None, *self.shape[1:])}"
             )
 
@@ -299,7 +299,7 @@ class RoundSpec(_RoundSpec):
         different = [part for part in other._parts(other.options.describe(changed_only=False)) if part not in before]
         raise InvalidArgumentError(
             f"shared_name {shared_name!r}: expected the spec it was made with, {made}, got {got}; different: "
-            f"{', '.join(different) or 'what is left out'}. To start over, close the accumulator first: "
+            f"{', '.join(different) or 'missing or reordered members'}. To start over, close the accumulator first: "
             "attach(shared_name, target).close(for_all=True)"
         )
 

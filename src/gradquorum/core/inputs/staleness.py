@@ -117,7 +117,7 @@ class Weighted(AbstractStaleness):
     by w. ``"SUM"`` has no denominator. If no gradient is late, the result is bitwise identical to that of ``"strict"``.
     Integer gradients cannot be weighted. A result's `counts` and `num_gradients` count gradients, not weights.
 
-    A weight is rounded to `accumulate_dtype`, the dtype of the sums; denominators are summed in float64 and rounded
+    A weight is rounded to `accumulate_dtype`, the dtype of the sums. Denominators are summed in float64 and rounded
     once. The default ``"exponential"`` weights are powers of two, so they are exact. Weighted values below 1e-38 lose
     precision in float32 sums, but not with ``accumulate_dtype="float64"``. With ``"MEAN"``, a round holds 24 more bytes
     for each row that late gradients touched. With very short rows, a round can then use up to 6 times the memory of one
@@ -133,7 +133,7 @@ class Weighted(AbstractStaleness):
             thread, outside all locks. Functions with the same module and qualified name count as the same policy.
         decay: the base for ``"exponential"``, above 0 and below 1; None means 0.5. Other weights take no `decay`.
         max_lag: gradients with a larger lag are dropped; None means no limit. A gradient is also dropped if w(lag)
-            times its own weight rounds to 0 in the accumulate dtype.
+            times its own weight rounds to 0 in `accumulate_dtype`.
 
     Raises:
         InvalidArgumentError: an argument is invalid. `apply_grad` raises this error if the function returns an invalid
@@ -149,11 +149,11 @@ class Weighted(AbstractStaleness):
         array([[3.]], dtype=float32)
 
     Source:
-        Zhang, Gupta, Lian and Liu, "Staleness-aware Async-SGD for Distributed Deep Learning", IJCAI 2016, divide the
-            learning rate by the staleness. 1 / (1 + lag) is the polynomial weight with exponent 1 of Xie, Koyejo and
-            Gupta, "Asynchronous Federated Optimization", 2019. Both papers scale the *update*. Here, the weight is
-            relative to the other gradients of the round: with a mean, a row that only late gradients touched is their
-            weighted average.
+        Two papers use similar weights. One divides the learning rate by the staleness (Zhang, Gupta, Lian and Liu,
+            "Staleness-aware Async-SGD for Distributed Deep Learning", IJCAI 2016). The other has a polynomial weight,
+            which is 1 / (1 + lag) for exponent 1 (Xie, Koyejo and Gupta, "Asynchronous Federated Optimization", 2019).
+            Both papers scale the *update*. Here, the weight is relative to the other gradients of the round: with a
+            mean, a row that only late gradients touched is their weighted average.
     """
 
     __slots__ = ("_function",)
@@ -172,7 +172,7 @@ class Weighted(AbstractStaleness):
         if decay is None:
             decay = 0.5
         elif word != "exponential":
-            raise InvalidArgumentError(f"decay: expected it only with 'exponential', got {decay!r} with {weight!r}")
+            raise InvalidArgumentError(f"decay: only 'exponential' uses a decay, got decay={decay!r} with {weight!r}")
         if isinstance(decay, bool) or not isinstance(decay, numbers.Real) or not 0 < decay < 1:
             raise InvalidArgumentError(f"decay: expected a number above 0 and below 1, got {decay!r}")
         base = float(decay)

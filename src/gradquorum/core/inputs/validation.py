@@ -36,8 +36,8 @@ _MAX_EMPTY_ROW_DIMS = 2**24
 NumPy counts the nonzero dims toward its size limit, and the merged result must stay within that limit.
 """
 
-_ONE_ELEMENT_PER_ROW = "; values have a row for each id: for rows of one element write values[:, None]"
-_SEVERAL_DIMS = "; for a batch of several dims reshape indices to [n] and values to [n, *row]"
+_ONE_ELEMENT_PER_ROW = "; values needs one row per id, so for rows of one element, pass values[:, None]"
+_SEVERAL_DIMS = "; for a multidimensional batch, reshape indices to [n] and values to [n, *row]"
 _SWAPPED = "; indices and values look swapped: expected (indices, values)"
 
 
@@ -45,7 +45,7 @@ class CheckedSparse(NamedTuple):
     """A validated sparse gradient."""
 
     indices: NDArray[np.int64]
-    """The ids, `[n]`. The caller has no reference to this array, except on the fast path."""
+    """The ids, `[n]`. This is a private copy, except that `plain_sparse` keeps the caller's array."""
     values: NDArray[Any]
     """The rows, `[n, *row]`, in the member's dtype."""
     row_shape: tuple[int, ...] | None
@@ -73,7 +73,7 @@ CheckedGradient = Sequence[CheckedSparse | CheckedDense]
 """A validated gradient, with one part for each member of the accumulator or group."""
 
 
-def check_step(local_step: Any, remedy: str = "write the step of the whole gradient") -> int | None:
+def check_step(local_step: Any, remedy: str = "pass one step for the whole gradient") -> int | None:
     """Return `local_step` as an int, or None, which means the current step (check 2)."""
     return None if local_step is None else as_integer("local_step", local_step, remedy)
 
@@ -135,7 +135,7 @@ def check_sparse(
         raise InvalidArgumentError(f"{where}Values cannot be 0-dimensional.")
     if array.shape[0] != len(ids):  # check 5
         raise InvalidArgumentError(
-            f"{where}Expected {len(ids)} non-empty input values, got {array.shape[0]}; give a row for each id"
+            f"{where}Expected {len(ids)} non-empty input values, got {array.shape[0]}; pass one row per id"
         )
     if array.shape == (0,):
         return CheckedSparse(ids, array, None, borrowed=False), step
@@ -225,8 +225,8 @@ def _check_range(where: str, ids: NDArray[np.int64], rows: int | None) -> None:
     if int(ids.min()) < 0:
         i = int(np.argmax(ids < 0))
         raise InvalidArgumentError(
-            f"{where}index of slice {i} is negative: expected 0 or more, got {ids[i]}; leave out "
-            f"the ids and rows of padding. {HASHES_IN_ARRAY}"
+            f"{where}index of slice {i} is negative: expected 0 or more, got {ids[i]}; remove "
+            f"padding ids and their rows. {HASHES_IN_ARRAY}"
         )
 
 
@@ -298,8 +298,8 @@ def _is_sparse(value: Any) -> bool:
 
 def _sparse_error(where: str, value: Any) -> InvalidArgumentError:
     got = "tensor, got one of layout sparse_coo" if is_torch(value) else "array, got a sparse gradient"
-    advice = "this member is dense: declare it with SparseSpec" if where else "make a SparseConditionalAccumulator"
-    other = "call gradquorum.torch.apply_grad, which converts it" if is_torch(value) else "give the whole array"
+    advice = "this member is dense: declare it with SparseSpec" if where else "use a SparseConditionalAccumulator"
+    other = "call gradquorum.torch.apply_grad, which converts it" if is_torch(value) else "pass a dense array"
     return InvalidArgumentError(f"{where}grad: expected a dense {got}; {advice}, or {other}")
 
 

@@ -118,8 +118,8 @@ class _History:
 class Activity:
     """The activity of one `Round`, recorded in bounded memory. It is guarded by that `Round`'s lock.
 
-    A step's start time is the time of its publication. For a step that is not published, it is the time at which the
-    global step reached it.
+    A step's start time is the time of its publication. A step that is not published starts when the global step
+    reaches it.
     """
 
     __slots__ = (

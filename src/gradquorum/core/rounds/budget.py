@@ -38,7 +38,7 @@ class Budget:
 
     def cancel_closed(self) -> None:
         """Cancel the waiting applies of closed handles. The caller holds the lock."""
-        cancel_closed(self._line, "apply was cancelled while it waited for room")
+        cancel_closed(self._line, "apply was cancelled while it waited for memory")
 
     def enqueue(self, handle: Handle, num_bytes: int, held_bytes: int, deadline: Deadline, stuck: str | None) -> Waiter:
         """Queue an apply that needs memory, and return its waiter. The caller holds the lock.
@@ -85,10 +85,10 @@ def why_refused(num_bytes: int, max_bytes: int, *, block: bool, stuck: str | Non
     `stuck` is the reason why no take can free memory, or None.
     """
     if num_bytes > max_bytes:
-        return "no take can make room for it"
+        return "the gradient alone exceeds max_bytes"
     if not block:
-        return "take the round first, or use on_full='block'"
-    return None if stuck is None else f"no take can free memory: {stuck}"
+        return "call take_grad first, or use on_full='block'"
+    return None if stuck is None else f"take_grad cannot free memory: {stuck}"
 
 
 def check_may_wait(
@@ -110,5 +110,7 @@ def check_may_wait(
         )
     if deadline.passed:
         raise DeadlineExceededError(
-            f"apply: no room within {deadline.timeout} s: {figures}", have=held_bytes, need=needed_bytes
+            f"apply: timed out after {deadline.timeout} s waiting for memory: {figures}",
+            have=held_bytes,
+            need=needed_bytes,
         )

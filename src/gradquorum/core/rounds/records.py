@@ -125,8 +125,8 @@ class Batch(Struct, eq=False):
         step: the global step before the round was detached.
         serial: a number that increases from round to round. Lower numbers are delivered first.
         workers: the named workers that contributed, each listed once.
-        kept: the merged data by member index, in low-memory mode. A merge then destroys the blocks, so a retry needs
-            this data instead.
+        kept: the merged data by member index, after `RoundHost.low_memory`. A merge then destroys the blocks, so a
+            retry needs this data instead.
     """
 
     contributions: list[Contribution]
@@ -175,7 +175,7 @@ class Prefix(Struct, eq=False, weakref=True):
 
 
 class WaitStats(NamedTuple):
-    """The values for the progress message of a take that waits long. `have` is the number of gradients so far."""
+    """The values for the progress message that a take logs during a long wait. `have` counts the gradients so far."""
 
     have: int
     step: int

@@ -2,7 +2,7 @@
 
 One `Round` object lasts as long as its accumulator. It decides whether the gradient of an *apply* (an `apply_grad`
 call) counts, and which gradients each *take* (a `take_grad` call) gets. It never reads a gradient's values: its caller,
-`RoundHost`, does the arithmetic. While it holds the lock, it runs no callback and emits no log message.
+`RoundHost`, does the arithmetic. `Round` runs no callback and emits no log message while it holds the lock.
 
 Terms in this file:
 
@@ -164,7 +164,7 @@ class Round:
 
     def _check_open(self, handle: Handle) -> None:
         if handle.closed:
-            raise ClosedError("this handle has been closed; make a new accumulator or group to go on")
+            raise ClosedError("this handle has been closed; make a new accumulator or group to continue")
 
     # Handles
 
@@ -204,7 +204,7 @@ class Round:
         """Close all other handles and cancel their waits."""
         with self._lock:
             self._mark_others_closed(handle)
-            self.close(Handle())  # Any close cancels the waits of all closed handles.
+            self.close(Handle())  # Closing any handle, even a new one, cancels the waits of all closed handles.
 
     def _mark_others_closed(self, handle: Handle) -> None:
         others = [other for other in self._handles if other is not handle]
@@ -252,7 +252,7 @@ class Round:
                     lag = step - local_step
                 if self._weighs and lag != contribution.lag:
                     raise LagConflict(lag)
-                # The gradient is too late for the open round.
+                # Check whether the gradient is too late for the open round.
                 if lag and (lag > self._staleness.max_lag or contribution.vanishes):
                     status = _STALE
                     if self._staleness.defers:
@@ -374,7 +374,9 @@ class Round:
             if not self._queue or self.detached_bytes:
                 return None
             have = self._open.num_gradients
-            return f"the oldest take waits for {self._queue[0].num_required} gradients, and the round has {have}"
+            return (
+                f"the oldest waiting call needs {self._queue[0].num_required} gradients, but only {have} have arrived"
+            )
 
     # Takes
 
@@ -431,7 +433,7 @@ class Round:
         return f", {waiting} deferred to the next round" if waiting else ""
 
     def withdraw(self, ticket: Ticket, error: Exception | None = None) -> bool:
-        """Remove a ticket from the queue, and fail it with `error` if given. Return False if it was already decided."""
+        """Remove a ticket from the queue, and fail it with `error` if given. Return False if it is no longer queued."""
         with self._lock:
             self._recover()
             withdrawn = self._remove(ticket, error)
@@ -529,7 +531,7 @@ class Round:
         """
         if self.step == MAX_STEP:
             error = InvalidArgumentError(
-                f"global_step is {MAX_STEP}: a take would overflow int64; call set_global_step first"
+                f"global_step is {MAX_STEP}: take_grad would overflow int64; call set_global_step first"
             )
             self._remove(ticket, error)
             return
@@ -581,8 +583,8 @@ class Round:
                 continue
             live, left = self._membership.num_live, self._membership.left
             error = UnavailableError(
-                f"take: {live} workers live, {ticket.num_required} gradients needed, {possible} can come at "
-                f"most ({self._open.num_gradients} are here); left: {self._membership.left_description}",
+                f"take: {live} workers live, {ticket.num_required} gradients needed, but at most {possible} are "
+                f"possible ({self._open.num_gradients} have arrived); left: {self._membership.left_description}",
                 live=live,
                 needed=ticket.num_required,
                 left=left,
@@ -771,7 +773,7 @@ class Round:
             return min([batch.serial for batch in batches], default=self._serial)
 
     def wait_stats(self) -> WaitStats:
-        """Return the values for the progress message of a take that waits long."""
+        """Return the values for the progress message that a take logs during a long wait."""
         with self._lock:
             self._recover()
             return WaitStats(self._open.num_gradients, self.step, self._num_stale)
@@ -885,8 +887,8 @@ class Round:
                 held = self._open.num_gradients + self._deferred.num_gradients
                 if held or self._undelivered or self._in_flight:
                     raise InvalidArgumentError(
-                        f"load_state_dict: expected an accumulator without gradients, got one with {held} "
-                        f"accumulated or deferred and {len(self._undelivered) + len(self._in_flight)} "
+                        f"load_state_dict: expected an accumulator without gradients, but it has {held} accumulated "
+                        f"or deferred gradients and {len(self._undelivered) + len(self._in_flight)} "
                         "undelivered rounds; take or discard them first"
                     )
                 undelivered = [batch.with_serial(serial + i) for i, batch in enumerate(snapshot.undelivered)]

@@ -53,7 +53,7 @@ class Waiter(Struct, eq=False):
 
     def prepare_to_wait(self) -> None:
         """Create the lock on which `wait` blocks, and set `wake` to release it. The caller holds the `Round`'s lock."""
-        gate = threading.Lock()  # noqa: TID251  # It is never used in a `with`.
+        gate = threading.Lock()  # noqa: TID251  # This lock is never used in a `with`.
         gate.acquire()
         wake = gate.release
         # Commit.
@@ -103,7 +103,7 @@ class Ticket(Waiter, eq=False, kw_only=True):
 def describe_older_takes(queue: deque[Ticket], ticket: Ticket) -> str:
     """Describe the takes that are queued ahead of `ticket`, for an error message. Return "" if there are none."""
     needs = [other.num_required for other in itertools.takewhile(lambda other: other is not ticket, list(queue))]
-    return f"; older takes come first: {len(needs)}, of which the oldest needs {needs[0]} gradients" if needs else ""
+    return f"; earlier take_grad calls in the queue: {len(needs)} (the oldest needs {needs[0]})" if needs else ""
 
 
 def wake_all(queue: deque[Waiter]) -> None:
@@ -160,7 +160,7 @@ def check_may_wait(lock: AnyLock) -> None:
     """
     if lock._is_owned():  # threading.Condition uses the same private method.
         raise GradQuorumError(
-            "this call would wait for ever: it was made by a signal handler or finalizer that interrupted another "
+            "this call would wait forever: it was made by a signal handler or finalizer that interrupted another "
             "call on the same accumulator; wait in another thread, or use timeout=0"
         )
 

@@ -21,9 +21,9 @@ class IndexedSlices(NamedTuple):
     Functions that accept this class also accept any object with these attributes, such as a `tf.IndexedSlices`.
 
     Attributes:
-        values: the rows, `[n, *row]`.
+        values: the `n` rows, with shape `[n, *row]`, where `row` is the shape of one row.
         indices: the position of each row in the table, `[n]`.
-        dense_shape: the shape of the table, `[1 + rank of a row]`, or None.
+        dense_shape: the shape of the whole table as a vector of sizes, or None.
 
     Example:
         >>> import gradquorum as gq
@@ -40,7 +40,9 @@ class IndexedSlices(NamedTuple):
 
 
 class SparseGradient:
-    """The reduced sparse gradient of one round. It unpacks as `(indices, values, shape)`; the caller may modify it.
+    """The reduced sparse gradient of one round. It unpacks as `(indices, values, shape)`.
+
+    The caller owns the arrays and may modify them. Below, `r` is the number of distinct rows, and `row` is their shape.
 
     Attributes:
         indices: the row ids, int64 `[r]`, ascending and unique.
@@ -83,7 +85,7 @@ class SparseGradient:
 
     @property
     def shape(self) -> NDArray[np.int64]:
-        """The shape of the table, int64 `[1 + rank of a row]`. The first entry is -1 if the row count is unknown."""
+        """The shape of the table, as an int64 vector. The first entry is -1 if the row count is unknown."""
         shape = self._shape
         # The tuple is (rows, values.shape). Few callers need the array, so it is built lazily.
         if isinstance(shape, tuple):
@@ -130,7 +132,8 @@ class SparseGradient:
             (5.0, array([8., 6.], dtype=float32))
 
         Source:
-            `tf.norm` of the dense gradient, which computes in the gradient's dtype and can overflow.
+            The TensorFlow equivalent is `tf.norm` of the dense gradient. Unlike this method, `tf.norm` computes in the
+            gradient's dtype and can overflow.
         """
         return float(norms.norm_of(self.values))
 
@@ -160,7 +163,8 @@ class SparseGradient:
             InvalidDTypeError: `max_norm` is not a number, or the values are integers.
 
         Source:
-            `tf.clip_by_norm`, and `tf.clip_by_global_norm` for values that are not finite.
+            The TensorFlow equivalent is `tf.clip_by_norm`. Non-finite values are handled as in
+            `tf.clip_by_global_norm`.
         """
         bound = norms.check_max_norm(max_norm, self.values.dtype)
         return self._with_values(norms.scale(self.values, norms.norm_of(self.values).factor(bound)))
@@ -256,7 +260,7 @@ class GroupGradient(Mapping[str, Any]):
             (array([[0.6]], dtype=float32), array([0. , 0.8], dtype=float32))
 
         Source:
-            `tf.linalg.global_norm`.
+            The TensorFlow equivalent is `tf.linalg.global_norm`.
         """
         return float(self._norm())
 
@@ -280,7 +284,7 @@ class GroupGradient(Mapping[str, Any]):
             InvalidDTypeError: `max_norm` is not a number, or the values of a member are integers.
 
         Source:
-            `tf.clip_by_global_norm`.
+            The TensorFlow equivalent is `tf.clip_by_global_norm`.
         """
         bound = norms.check_max_norm(max_norm, *(values.dtype for values in self._values()))
         factor = self._norm().factor(bound)

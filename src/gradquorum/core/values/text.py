@@ -1,6 +1,6 @@
 """Encoding of strings and worker names as bytes, and as text that is safe to print.
 
-They are sent as bytes, because msgpack supports neither lone surrogates nor integers beyond 64 bits.
+Both are sent as bytes, because msgpack supports neither lone surrogates nor integers beyond 64 bits.
 """
 
 from __future__ import annotations
