@@ -331,7 +331,7 @@ def test_reconnect_that_a_shutdown_interrupts_does_not_start_ray_again(monkeypat
     client = object.__new__(Client)
     client.shared_name, client.incarnation, client._register = "emb", 1, shut_down
     client._lock, client._pid, client._over = threading.RLock(), os.getpid(), False
-    with pytest.raises(gq.UnavailableError, match=r"connection to Ray .* has ended"):
+    with pytest.raises(gq.UnavailableError, match="connection to Ray has ended"):
         client.resume(1)
 
 

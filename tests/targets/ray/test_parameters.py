@@ -268,7 +268,7 @@ def test_rollback_never_loads_the_checkpoint_of_another_run(group, tmp_path):
         gq.Parameters(gq.AccumulatorGroup(MEMBERS), SGD(), init={"bias": [9.0]}).save(tmp_path)
         lose_tables(group)
         for call in (lambda: step(params), lambda: params.export("bias")):
-            with pytest.raises(gq.UnavailableError, match="no longer has this training run's checkpoint.* of step 0"):
+            with pytest.raises(gq.UnavailableError, match=r"no longer has this training run's checkpoint.* of step 0"):
                 call()
         params.load(tmp_path)
         assert params.export("bias").tolist() == [9]

@@ -324,5 +324,5 @@ async def _exit_when_unneeded(shared_name: str, coordinator_id: str, tables: Sha
 def _failure(error: BaseException) -> Failure:
     """Wrap an error as a reply. A plain `MemoryError` becomes a `ResourceExhaustedError`."""
     if isinstance(error, MemoryError) and not isinstance(error, GradQuorumError):
-        error = ResourceExhaustedError(f"a shard is out of memory:  {describe_memory_error(error)}; nothing is lost")
+        error = ResourceExhaustedError(f"a shard is out of memory: {describe_memory_error(error)}; nothing is lost")
     return Failure(error)

@@ -157,7 +157,7 @@ class Sender:
             if answer is None or isinstance(answer, Void):
                 return None
             receipt = self.receipt(prepared.options, unpack_judged(answer)[0], thread, seen)
-            return None if isinstance(receipt, Void) else f"the gradient was already processed:  {receipt.status.name}"
+            return None if isinstance(receipt, Void) else f"the gradient was already processed: {receipt.status.name}"
         except GradQuorumError as error:
             if getattr(error, "outcome_known", True):
                 return None

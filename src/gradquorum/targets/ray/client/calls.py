@@ -119,7 +119,7 @@ def raise_unless_lost(error: BaseException | None, shared_name: str) -> None:
     from ray.exceptions import ObjectStoreFullError, OutOfDiskError, RayError, RayTaskError
 
     if isinstance(error, (ObjectStoreFullError, OutOfDiskError)):
-        raise ResourceExhaustedError(f"Ray's object store is full:  {error}; nothing has changed") from error
+        raise ResourceExhaustedError(f"Ray's object store is full: {error}; nothing has changed") from error
     if isinstance(error, RayTaskError) and not isinstance(error.cause, RayError):
         raise GradQuorumError(f"an actor of the accumulator {shared_name!r} failed: {error.cause!r}") from error
 

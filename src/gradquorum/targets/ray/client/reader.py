@@ -243,7 +243,7 @@ class ShardReader(AbstractReader):
         if any(find_actor(name) is None for name in self._placement.shard_names):
             raise ParametersClosedError("these parameters have been closed, or their shards were terminated") from error
         if monotonic() > give_up_at:
-            raise UnavailableError(f"lookup: a shard did not restart in time:  {error}") from error
+            raise UnavailableError(f"lookup: a shard did not restart in time: {error}") from error
 
     def __reduce__(self) -> tuple[object, ...]:
         return _attach, (_Connection(), self._placement, self._shards, self._engine, self.last_step)

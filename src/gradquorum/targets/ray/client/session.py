@@ -519,7 +519,7 @@ class Client(Caller):
             ) from reason
         if monotonic() > deadline:
             raise UnavailableError(
-                f"the coordinator of {self.shared_name!r} did not restart in time:  {reason}"
+                f"the coordinator of {self.shared_name!r} did not restart in time: {reason}"
             ) from reason
         time.sleep(_RETRY_SECONDS)
 

@@ -49,7 +49,7 @@ class CheckpointFile:
         try:
             os.makedirs(folder, mode=0o700, exist_ok=True)
         except OSError as error:
-            raise InvalidArgumentError(f"folder: the directory cannot be created:  {error}") from error
+            raise InvalidArgumentError(f"folder: the directory cannot be created: {error}") from error
         self._path = os.path.join(folder, checkpoint_name(folder, shared_name))
         self._lock_path = os.path.join(folder, file_name(shared_name, ".lock"))
         self.saves = SaveLog(shared_name)
