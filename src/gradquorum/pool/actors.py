@@ -23,7 +23,7 @@ from gradquorum.targets.ray.shutdown import while_connected
 _SMALL_BYTES = 100_000
 """Ray moves a larger call argument into its object store. We put larger parcels there too, for all workers to share."""
 _MAX_PIECES = 64
-"""Split a request into at most this many small arguments. Only one worker reads it, so the object store is slower."""
+"""Split a request into at most this many small arguments. For data with one reader, that beats the object store."""
 
 _logger = logging.getLogger("gradquorum")
 
@@ -37,8 +37,8 @@ def actor_options(num_threads: int, worker_options: Mapping[str, Any] | None) ->
     num_cpus = options["num_cpus"]
     if isinstance(num_cpus, int | float) and num_cpus >= num_threads + 1:
         _logger.warning(
-            "worker_options reserves %g cores for each worker, but a worker uses only %d; to use them all, give "
-            "threads_per_worker=%d in place of num_cpus",
+            "worker_options reserves %g cores for each worker, but a worker uses only %d; to use them all, pass "
+            "threads_per_worker=%d instead of num_cpus",
             num_cpus,
             num_threads,
             num_cpus,
@@ -82,7 +82,7 @@ class ActorBackend(AbstractBackend):
         try:
             self._class = self._ray.remote(_Actor).options(**options)
         except (TypeError, ValueError) as error:
-            raise InvalidArgumentError(f"worker_options: expected options of a Ray actor: {error}") from error
+            raise InvalidArgumentError(f"worker_options: invalid Ray actor options: {error}") from error
         self._actors: dict[int, Any] = {}
         self._calls: dict[Any, int] = {}
         self._endings: dict[int, str] = {}

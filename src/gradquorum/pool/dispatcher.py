@@ -81,7 +81,7 @@ class Dispatcher:
     def run(self, plan: Plan, timeout: float | None, meanwhile: Callable[[], None] | None) -> list[bytes]:
         """Run a step, and return the result of each task.
 
-        `meanwhile` is called once all tasks have been sent. It must not raise.
+        The callback `meanwhile` runs once all tasks have been sent, and must not raise.
 
         Raises:
             DeadlineExceededError: the timeout expired.
@@ -163,7 +163,7 @@ class Dispatcher:
 
     def _listen(self, seconds: float, plan: Plan | None, results: dict[int, bytes]) -> None:
         """Handle the events that arrive within `seconds`. If `plan` is None, failures are not raised."""
-        # Long messages move only during `receive`. Time spent outside it must not make a worker look hung.
+        # Messages are transferred only during `receive`, so time spent outside it must not make a worker look hung.
         self._schedule.excuse(self._clock() - self._listened_at)
         errors, events = [], self.backend.receive(max(seconds, 0.0))
         self._listened_at = self._clock()
@@ -178,7 +178,7 @@ class Dispatcher:
             raise _StepFailed(errors[0])
         # Check for hangs only if no event arrived, because a slow worker's answer may be the next event.
         for worker in () if events else self._schedule.hung(self._clock()):
-            _logger.warning("worker %d of the pool hangs, and is replaced", worker)
+            _logger.warning("worker %d of the pool is not responding and will be replaced", worker)
             self._replace(worker)
             self._schedule.replaced(worker, has_died=False)
 
@@ -233,13 +233,13 @@ class Dispatcher:
     def _handle_death(self, worker: int, plan: Plan | None) -> UnavailableError | None:
         """Replace a dead worker. Return an error if too many workers have died."""
         ending = self._replace(worker)
-        _logger.warning("worker %d of the pool has died (%s), and is replaced", worker, ending)
+        _logger.warning("worker %d of the pool died (%s) and was replaced", worker, ending)
         match self._schedule.replaced(worker, has_died=True):
             case Death(slot) if plan is not None:
-                what = "before they could begin" if slot is None else f"on {plan.describe(slot)}"
+                what = "during startup" if slot is None else f"on {plan.describe(slot)}"
                 return UnavailableError(
-                    f"{MAX_DEATHS} workers of the pool have died {what}; the last by: {ending}. If they ran out of "
-                    "memory, use fewer workers or smaller batches; to debug it, use num_workers=0"
+                    f"{MAX_DEATHS} workers of the pool have died {what}; the last one ended with: {ending}. If they "
+                    "ran out of memory, use fewer workers or smaller batches. To debug, use num_workers=0"
                 )
         return None
 
@@ -253,7 +253,7 @@ class Dispatcher:
     def _describe_wait(self, plan: Plan) -> str:
         """Return a description of what the step is waiting for."""
         if not self._schedule.is_under_way:
-            return "a worker to be ready; on Ray, see whether the cluster has the resources of worker_options"
+            return "a worker to be ready; on Ray, check that the cluster has the resources in worker_options"
         # If a worker received several batches together, any of them may be the slow one.
         slots = self._schedule.open_slots
         held = map(self._schedule.awaited_slots, range(len(self._workers)))
@@ -267,7 +267,7 @@ class Dispatcher:
         """Replace the workers that are still computing, and end the step with a timeout error."""
         need = len(plan.tasks)
         error = DeadlineExceededError(
-            f"a step of the pool is not complete after {timeout} s: it waits for {self._describe_wait(plan)}",
+            f"a step of the pool timed out after {timeout} s while waiting for {self._describe_wait(plan)}",
             have=need - len(self._schedule.open_slots),
             need=need,
         )

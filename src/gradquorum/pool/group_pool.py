@@ -49,7 +49,7 @@ class WorkerPool(AbstractPool):
         batches_per_step: the number of batches in a step; by default one per worker. It affects the training result.
         seed: 0 or more. For each batch, the global random generators are seeded from this value, the step number and
             the batch's index within the step.
-        threads_per_worker: the number of OpenMP and BLAS threads in each worker; on Ray also its ``num_cpus``.
+        threads_per_worker: the number of OpenMP and BLAS threads in each worker. On Ray, it also sets ``num_cpus``.
         worker_options: options for the Ray actors, such as ``resources``.
 
     Raises:
@@ -140,13 +140,13 @@ def _check_group(group: Any, is_inline: bool) -> None:
     got = {name: getattr(options, name) for name in ("order", "max_per_worker", "staleness", "expected_workers")}
     if list(got.values()) != ["worker", 1, "strict", None]:
         raise InvalidArgumentError(
-            "group: expected one made with order='worker' and max_per_worker=1, and without staleness and "
-            f"expected_workers, so that each batch counts once and in its place; got {got}"
+            "group: must be created with order='worker' and max_per_worker=1, and without staleness or "
+            f"expected_workers, so that each batch is counted once and in a fixed order; got {got}"
         )
     if target_of(group).address is None and not is_inline:
         raise InvalidArgumentError(
-            "group: expected a group that other processes can reach, got a local one; make it with target=, a "
-            "gradquorum.Server"
+            "group: expected a group that other processes can reach, got a local one; pass a gradquorum.Server as "
+            "target= when you create the group"
         )
 
 
@@ -191,8 +191,8 @@ class _Round:
     def check_consumed(self) -> None:
         if not self.group.closed and self.group.global_step == self._last and self.group.num_accumulated():
             raise InvalidArgumentError(
-                "expected the loop's body to consume the step's gradients, but they are still there; call "
-                "params.update(step.num_batches), group.take(step.num_batches) or group.discard() in it"
+                "the loop's body did not consume the step's gradients; call params.update(step.num_batches), "
+                "group.take(step.num_batches) or group.discard() in each iteration"
             )
 
 
@@ -224,7 +224,7 @@ class _Work(AbstractWork[PoolStep]):
     def finish(self, number: int, results: list[bytes], weights: list[float]) -> PoolStep | None:
         counts, outputs = zip(*(unpack(result)[0] for result in results), strict=True)
         if not any(counts):
-            _logger.warning("the pool skips step %d: none of its gradients is finite", number)
+            _logger.warning("the pool skipped step %d: none of its gradients is finite", number)
             return None
         return PoolStep(number, list(outputs), sum(counts))
 
@@ -248,7 +248,7 @@ class _Job(AbstractJob):
         gradient, output = returned if isinstance(returned, tuple) and len(returned) == 2 else (returned, None)
         if not isinstance(gradient, Mapping):
             raise InvalidArgumentError(
-                f"gradient_of: expected it to return a mapping, or (mapping, anything); got {type(gradient).__name__}"
+                f"gradient_of: must return a mapping or a pair (mapping, output); got {type(gradient).__name__}"
             )
         status = submit(self._group, gradient, task, task.weight)
         result = status is not ApplyStatus.SKIPPED, output

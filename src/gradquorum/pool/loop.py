@@ -72,7 +72,7 @@ class AbstractWork(ABC, Generic[S]):
         """Ensure that no gradient of the current step is ever counted."""
 
     def after_body(self) -> None:
-        """Check what the loop's body has done."""
+        """Run checks after each iteration of the user's loop body."""
 
     def before_last_step(self) -> None:
         """Prepare for the last step. This is called only if the iterable of batches supports `len`."""
@@ -90,7 +90,7 @@ class Steps(StaysInChief, Iterator[S]):
 
     def __next__(self) -> S:
         if self._is_closed:
-            raise ClosedError("these steps have been closed, or another loop of the same pool has started since")
+            raise ClosedError("this iterator has been closed, or another loop has started on the same pool")
         self._is_open = False  # It stays False if `next` raises.
         step = next(self._steps)
         self._is_open = True
@@ -110,7 +110,7 @@ class Steps(StaysInChief, Iterator[S]):
 
     def __del__(self) -> None:
         if inspect.getgeneratorstate(self._steps) == inspect.GEN_CREATED:
-            _logger.warning("a pool has computed nothing: its steps were never iterated; write `for step in pool...:`")
+            _logger.warning("a pool computed nothing because its steps were never iterated; use `for step in pool...:`")
 
 
 class _SizedSteps(Steps[S]):
@@ -177,7 +177,7 @@ def _find_stateful(batches: object, depth: int = 4) -> object | None:
     attributes = getattr(batches, "__dict__", {})
     sources = [attributes.get(name) for name in ("iterable", "dataset", "sampler", "batch_sampler")]
     if isinstance(batches, Iterator):
-        # Generators, `enumerate` and `islice` expose their source in no other way.
+        # Only the garbage collector can reveal the source of a generator, `enumerate` or `islice`.
         sources += gc.get_referents(batches)
     for source in sources:
         if (found := _find_stateful(source, depth - 1)) is not None:
@@ -200,8 +200,8 @@ class Chief:
         # A worker may import a module that opens a pool. That pool's workers would do the same, and so on forever.
         if self._num_workers and Worker.owns_process:
             raise InvalidArgumentError(
-                "expected no pool inside a worker of another. If the worker has imported a module that trains when it "
-                'is imported, put that training under `if __name__ == "__main__":`, or into a function'
+                "cannot create a pool inside another pool's worker. If the worker imports a module that trains at "
+                'import time, move the training under `if __name__ == "__main__":` or into a function'
             )
         given = max(self._num_workers, 1) if batches_per_step is None else batches_per_step
         self.batches_per_step = check_count("batches_per_step", given, or_none=True)
@@ -217,7 +217,7 @@ class Chief:
         """Start the workers. Local worker processes are forked from a process that has imported `modules`."""
         if worker_options is not None and not (is_on_ray and isinstance(worker_options, Mapping)):
             raise InvalidArgumentError(
-                f"worker_options: expected a dict of actors' options, with a target on Ray; got {worker_options!r}"
+                f"worker_options: must be a dict of actor options, and requires a Ray target; got {worker_options!r}"
             )
         backend: AbstractBackend
         if self.is_inline:
@@ -236,7 +236,7 @@ class Chief:
         if self._is_closed:
             raise ClosedError("this pool has been closed")
         if os.getpid() != self._process:
-            raise ClosedError("this pool belongs to the process that made it, and this is a forked child of that one")
+            raise ClosedError("this pool belongs to the process that created it, and cannot be used in a forked child")
 
     def loop(
         self, make_work: Callable[[], AbstractWork[S]], batches: Any, weight: Any, prefetch: Any, timeout: Any
@@ -251,7 +251,7 @@ class Chief:
         if (last := self._steps()) is not None:
             if last._is_open:
                 raise InvalidArgumentError(
-                    "expected one loop of a pool at a time, and the last is still open; finish it, or call its close()"
+                    "a pool runs one loop at a time, and the previous loop is still open; finish it or call its close()"
                 )
             last.close()
         if prefetch:
@@ -276,7 +276,7 @@ class Chief:
             self._has_warned_of_prefetch = True
             _logger.warning(
                 "with prefetch=True, the %s is one step ahead of the training. If you save its state_dict() inside "
-                "the loop, a resumed run skips that step's batches; leave prefetch out, or save between loops",
+                "the loop, a resumed run skips that step's batches; disable prefetch, or save between loops",
                 type(source).__name__,
             )
 
@@ -388,4 +388,4 @@ class AbstractPool(StaysInChief, ABC):
         self.close()
 
     def __reduce__(self) -> Any:
-        raise TypeError("a pool stays in its process, and cannot be pickled or copied")
+        raise TypeError("a pool cannot be pickled or copied; use it in the process that created it")

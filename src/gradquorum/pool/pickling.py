@@ -33,7 +33,8 @@ _own_classes = weakref.WeakValueDictionary[int, type]()
 _senders_ids = weakref.WeakKeyDictionary[type, int]()
 """For each class received by value, its `id` in the sending process.
 
-To send such a class back, we send only that `id`. Unpickling a copy there would overwrite the original's methods.
+To send such a class back, we send only that `id`. If the sender unpickled a copy, cloudpickle would overwrite the
+methods of the original class.
 """
 
 
@@ -104,8 +105,8 @@ class Packer(cloudpickle.Pickler):  # type: ignore[misc]
             raise
         except Exception as error:
             raise InvalidArgumentError(
-                f"{what}: expected something that can be pickled for another process, got {type(error).__name__}: "
-                f"{error}. Leave that part out, or make it in the worker, from a file name for example"
+                f"{what}: cannot be pickled for another process: {type(error).__name__}: {error}. Remove the "
+                "unpicklable part, or create it in the worker, for example from a file name"
             ) from error
         return self
 

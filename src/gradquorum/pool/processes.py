@@ -32,7 +32,7 @@ _BUFFER_BYTES = 1 << 22
 _MAX_PIECES = 1024
 """The maximum number of buffers that Linux accepts in one `sendmsg` call."""
 _TEMPLATE_SECONDS = 120.0
-"""Replace the template process after this long without a reply. It may be importing a framework from a slow disk."""
+"""Replace the template process after this long without a reply. This allows for slow imports of a framework."""
 
 _private_files = weakref.WeakSet[socket.socket]()
 """The chief's sockets. A forked child, such as a data loader worker, closes its copies of them.
@@ -123,7 +123,7 @@ class ProcessBackend(AbstractBackend):
     """Forks workers from a template process that has already imported `modules`."""
 
     def __init__(self, modules: Sequence[str] = (), environment: Mapping[str, str] | None = None) -> None:
-        require_processes("num_workers", "give 0, which computes in this process")
+        require_processes("num_workers", "pass num_workers=0 to compute in this process")
         self._arguments = modules, environment or {}
         self._template = _Template(*self._arguments)
         self._serials, self._connections = itertools.count(), dict[int, _Connection]()

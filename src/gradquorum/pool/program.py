@@ -151,25 +151,25 @@ class ChiefProgram:
         packer = VariablePacker(name, self._cache.dialect)
         packer.dump(thing)
         if packer.is_definition and packer.refers_to_job:  # Each needs the other to be unpickled first.
-            raise TypeError("this function holds the pool's model, for example as a default argument")
+            raise TypeError("this function refers to the pool's model, for example as a default argument")
         if packer.has_generator:
             self._queue_warning(name, "holds a random generator, whose copies in the workers all repeat the same draws")
         present = digest_of(thing, self._cache.dialect)
         if present != digest:
             self._queue_warning(
-                name, "has changed during the loop, and only a worker that joins now gets the new value"
+                name, "has changed during the loop, and only workers that start from now on get the new value"
             )
         return Value(present, packer.finish(), packer.is_definition, packer.refers_to_job)
 
     def _cannot_send(self, name: Name, reason: str) -> None:
-        self._queue_warning(name, f"differs in the workers and cannot be sent ({reason}), so they keep their own")
+        self._queue_warning(name, f"differs in the workers and cannot be sent ({reason}), so they keep their value")
 
     def _queue_warning(self, name: Name, trouble: str) -> None:
         if name not in self._warned:
             self._warned.add(name)
             self._warnings.append(
-                f"{name} {trouble}. If the workers use it, pass the part that they need in another variable or in the "
-                "batch; if not, move it into a function or into the script"
+                f"{name} {trouble}. If the workers use this variable, pass the part that they need in another variable "
+                "or in the batch. Otherwise, move it into a function or into the main script"
             )
 
     def warn(self) -> None:
@@ -191,7 +191,8 @@ class WorkerProgram:
         self._received: dict[Name, dict[Digest | None, Digest | None]] = {}
         """For each received value, maps its digest here to its digest in the chief, which surveys report instead.
 
-        Equal values can have different digests, for example if a set has another order, and would be sent again.
+        Equal values can have different digests, for example if a set is ordered differently. Without this mapping,
+        the chief would send them again.
         """
         self._referring_to_job: list[Name] = []
         self._failures: dict[Name, str] = {}

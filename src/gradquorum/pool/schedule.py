@@ -16,7 +16,7 @@ from typing import NamedTuple
 MAX_DEATHS = 3
 """Give up when this many workers die on one batch, or when one worker dies this often in a row during startup."""
 _FIRST_REPEAT_SECONDS = 5.0
-"""Repeat a batch after this many seconds if no batch has finished yet, so that the usual duration is unknown."""
+"""Repeat a batch after this many seconds while the usual duration is unknown, because no batch has finished yet."""
 _SLACK = 0.002
 """Extra seconds before a batch is repeated, because the jitter of short batches exceeds their duration."""
 _JOINED_SECONDS = 1.0
@@ -54,7 +54,7 @@ class _Work(NamedTuple):
     """The request that a busy worker is handling."""
 
     slots: tuple[int, ...]
-    """Empty while the worker is being prepared."""
+    """The request's slots. There are none while the worker is loading the job."""
     began: float
     serial: int
     """The serial number of the step, or of the job if the worker is being prepared."""
@@ -63,9 +63,9 @@ class _Work(NamedTuple):
 class Schedule:
     """Assigns the slots of one step at a time to workers, until each slot has a result.
 
-    A worker is *prepared* before it gets a slot: it receives the job, and answers to show that it is alive. It gets up
-    to `max_slots` slots at once. A slot that is being retried is sent alone, so that a bad batch does not delay other
-    batches again. All times are in seconds, on a clock of the caller's choice.
+    A worker is *prepared* before it gets a slot: it receives the job, and answers to show that it is alive. A worker
+    gets up to `max_slots` slots at once. A slot that is being retried is sent alone, so that a bad batch does not delay
+    other batches again. All times are in seconds, on a clock of the caller's choice.
     """
 
     def __init__(self, num_workers: int, max_slots: int = 1) -> None:

@@ -1,6 +1,7 @@
 """Makes the code of a script or notebook, which is pickled by value, behave like a module's code in a pool's worker.
 
-The worker loads this code anew with each *job*, the code and data for one training loop.
+The *script* is the `__main__` module of the user's process. The worker loads the script's code anew with each *job*,
+the code and data for one training loop.
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ from typing import Any
 
 _script = ModuleType("__main__")
 """In a worker, the globals of the script's functions. `torch.compile` looks them up in `sys.modules`."""
+# These two caches give each job the same code objects and classes, so that `torch.compile` need not recompile.
 _codes: dict[tuple[str, CodeType], CodeType] = {}
 _classes: dict[str, type] = {}
-"""These two caches give each job the same code objects and classes, so that `torch.compile` need not recompile."""
 
 CachedFunction = type(functools.cache(len))
 _DISPATCHING = functools.singledispatch(len).__code__  # type: ignore[attr-defined]

@@ -29,7 +29,8 @@ class PoolStats(dict[int, PoolWorkerStats]):
     Attributes:
         num_steps: the number of timed steps. This excludes the pool's first step, in which the workers start, and any
             step that failed or whose loop body did not finish.
-        seconds: the mean time per step in each phase: ``"loader"``, ``"computing"``, ``"moving"`` and ``"body"``.
+        seconds: the mean time per step in each phase: ``"loader"``, ``"computing"``, ``"moving"`` (transferring
+            batches and rows) and ``"body"`` (the body of your loop).
         max_speedup: an upper bound on the speedup with one worker and one core per batch of a step. None until a step
             has been timed.
         max_speedup_if_split: the same bound if a step's examples could be split into any number of batches.
@@ -72,7 +73,7 @@ class StepClock:
         self._best_seconds = 0.0
         """The estimated total time of the steps with one worker per batch."""
         self._best_seconds_if_split = 0.0
-        """The same estimate if the workers took no time at all, which is the limit of ever smaller batches."""
+        """The same estimate with infinitely many small batches, so that the workers take no time at all."""
         self.begin()
 
     def begin(self) -> None:

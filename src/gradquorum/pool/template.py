@@ -130,7 +130,7 @@ def _read(connection: socket.socket, num_bytes: int) -> bytes:
 
 
 def _adopt_context(path: list[str], folder: str, routes: dict[str, Route]) -> None:
-    """Adopt the chief's current import path and working directory, and its way of reaching each gradquorum server."""
+    """Adopt the chief's current import path and working directory, and the socket path and key of its servers."""
     follow_routes(routes)
     sys.path[:] = path
     importlib.invalidate_caches()

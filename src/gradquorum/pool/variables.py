@@ -44,7 +44,7 @@ _FAST_BYTES = 1 << 28
 
 
 class Name(NamedTuple):
-    """The location of a variable. `path` is dotted if the variable belongs to a class."""
+    """The location of a variable. For a class attribute, `path` is a dotted name such as `Config.dropout`."""
 
     module: str
     path: str

@@ -25,7 +25,7 @@ from gradquorum.pool.script import clear_script
 from gradquorum.pool.sources import IMPORTER, LateImport, Source
 
 _GARBAGE_BYTES = 1 << 24
-"""A worker inside the chief's process, where garbage collection is slow, collects once per this many bytes of jobs."""
+"""An in-process worker collects garbage only after loading this many bytes of jobs, because collections are slow."""
 
 
 class Task(NamedTuple):
@@ -50,7 +50,7 @@ class Parcel:
     """Serialized data that many workers need. It is sent once per worker, or on Ray once per node.
 
     Attributes:
-        content: pickled objects. For an in-process worker, a job may also be given unpickled.
+        content: pickled objects. For an in-process worker, this may be the job object itself.
         dialect: if the parcel holds a job, the chief's rules for pickling the variables of the user's modules.
         reference: the Ray object reference of the content, once it has been sent.
     """
@@ -68,7 +68,7 @@ class Request(NamedTuple):
     """The work for a worker: a job to load, then parcels to load, then tasks to run. Each part is optional."""
 
     job: Parcel | None
-    """Pickled objects. The last one is the `AbstractJob` for this task and for later tasks."""
+    """A parcel of pickled objects. The last object is the `AbstractJob` for this task and for later tasks."""
     parcels: dict[Hashable, Parcel]
     task: Task | None
     program: Outline | Update | None = None
@@ -108,7 +108,7 @@ class Failure(NamedTuple):
 
 
 class _Bare(NamedTuple):
-    """Pickles as an exception whose constructor is not called."""
+    """An object that unpickles as an exception, without calling the exception's constructor."""
 
     kind: type[BaseException]
     args: tuple[Any, ...]
@@ -299,8 +299,8 @@ def _unpack_job(content: bytes | AbstractJob) -> Any:
         return content if isinstance(content, AbstractJob) else unpack(content)[-1]
     except (ImportError, AttributeError) as error:
         raise InvalidArgumentError(
-            f"expected code that the workers can import, got {type(error).__name__}: {error}. Install "
-            "that module where they run, or send it along with cloudpickle.register_pickle_by_value(module)"
+            f"the workers cannot import your code: {type(error).__name__}: {error}. Install that module where the "
+            "workers run, or call cloudpickle.register_pickle_by_value(module) to send it to them"
         ) from error
 
 

@@ -1,7 +1,8 @@
 """Non-blocking take requests (`submit_take` and `take_async`) for an accumulator in this process.
 
-A request waits in the accumulator's queue as a `Ticket`. Once enough gradients have arrived, the accumulator assigns
-them to the ticket as a *round*, the gradients of one step. A background thread then merges them into the result.
+Such a request, or *take*, waits in the accumulator's queue as a `Ticket`. Once enough gradients have arrived, the
+accumulator assigns them to the ticket as a *round*, the gradients of one step. A background thread then merges them
+into the result.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ Finish = Callable[[Ticket, T | None, BaseException | None], None]
 
 
 class Withdrawn(Exception):
-    """The request was canceled. Storing this on the ticket ends the request even if Ctrl-C interrupts `cancel`."""
+    """The request was canceled. As the ticket's error, this ends the request even if Ctrl-C interrupts `cancel`."""
 
 
 class BackgroundTake(Generic[T]):

@@ -39,7 +39,7 @@ def checkpoint_name(folder: str, shared_name: str) -> str:
 
 
 def _may_hold_accumulator(path: str) -> bool:
-    """Return whether a file's header may be that of an accumulator's checkpoint. Unreadable files count as True."""
+    """Return whether a file's header may be that of an accumulator's checkpoint. An unreadable file may be one."""
     try:
         if not stat.S_ISREG(os.stat(path).st_mode):
             return False

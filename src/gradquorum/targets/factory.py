@@ -88,8 +88,8 @@ def open_shared(target: object, shared_name: str | None, spec: RoundSpec | None,
     if isinstance(target, AbstractServer):
         return target._open(spec, shared_name)
     is_name = isinstance(target, str) and target
-    hint = f" (for a socket in this folder write {os.path.join(os.curdir, str(target))!r})" if is_name else ""
+    hint = f" (for a socket in this folder, pass {os.path.join(os.curdir, str(target))!r})" if is_name else ""
     raise InvalidArgumentError(
-        f"target: expected None, 'local', 'ray', a gradquorum.ray.Target or the address of a server, a path with a "
-        f"{os.sep!r} in it{hint}; got {target!r}"
+        f"target: expected None, 'local', 'ray', a gradquorum.ray.Target or the address of a server, which is a path "
+        f"that contains {os.sep!r}{hint}; got {target!r}"
     )

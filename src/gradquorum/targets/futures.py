@@ -161,7 +161,7 @@ def log_waiting(get_stats: Callable[[], Any], num_required: int, wait: LongWait)
     with contextlib.suppress(Exception):
         wait_stats = get_stats()
         _logger.warning(
-            "a take has waited %.0f s: have %d, need %d at step %d; %d dropped as stale since the round began",
+            "a take request has waited %.0f s: have %d, need %d at step %d; %d dropped as stale since the round began",
             wait.seconds,
             wait_stats.have,
             num_required,
@@ -171,9 +171,9 @@ def log_waiting(get_stats: Callable[[], Any], num_required: int, wait: LongWait)
 
 
 def reclaim_abandoned(round_: Round) -> None:
-    """Return the gradients of interrupted takes to the accumulator. If it has closed, log that they are lost."""
+    """Return the gradients of interrupted takes to the accumulator, or log their loss if the accumulator is closed."""
     orphaned = round_.reclaim_abandoned()
     if orphaned:
         _logger.warning(
-            "%d gradients were discarded: their take was interrupted after the accumulator closed", orphaned
+            "%d gradients were discarded: their take request was interrupted after the accumulator closed", orphaned
         )

@@ -47,7 +47,7 @@ class InheritedTarget(AbstractTarget):
             self._is_closed = parent_handle._is_closed
             parent_handle = parent_handle._own_handle or parent_handle._parent_handle
         self._parent_handle: AbstractTarget = parent_handle
-        """The parent's handle. It is only asked whether it was closed before the fork, which needs no lock or I/O."""
+        """The parent's handle. The child reads only its `closed` property, which needs no lock or I/O after a fork."""
 
     def _attached(self) -> AbstractTarget:
         """Return this process's own handle, and open it on first use.

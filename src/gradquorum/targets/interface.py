@@ -1,8 +1,8 @@
 """The interface of a target: one open handle on an accumulator, wherever its state lives.
 
 The public accumulator classes validate their arguments, and then call this interface. A *take* waits for a *round*, the
-gradients of one step, and returns them merged. The chief *publishes* a step to tell waiting workers that the parameters
-of that step are ready. A worker is *live* between `join` and `leave`.
+gradients of one step, and returns them merged. The *chief* is the process that updates the parameters. It *publishes* a
+step to tell waiting workers that the parameters of that step are ready. A worker is *live* between `join` and `leave`.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ class AbstractTarget(ABC):
         """Restore a snapshot from `state`. The accumulator must be empty."""
 
     def make_store(self, settings: Settings) -> AbstractStore:
-        """Return the store for the tables of `Parameters`. They live in this process unless `keeps_tables` is set."""
+        """Return the store for the tables of `Parameters`. Unless `keeps_tables` is set, this process holds them."""
         from gradquorum.targets.local_store import LocalStore
 
         return LocalStore(self.take, self.control, settings, is_shared=self.address is not None)

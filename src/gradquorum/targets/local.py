@@ -83,7 +83,7 @@ def attach_local(shared_name: str) -> tuple[LocalTarget, RoundSpec]:
         handle = None if host is None else host.round.open()
         if host is None or handle is None:
             raise InvalidArgumentError(
-                f"shared_name {shared_name!r}: this process has no such round (no open accumulator has that name). "
+                f"shared_name {shared_name!r}: this process has no open accumulator with that name. "
                 "If it is on a server, pass the server's address as target=, or call gradquorum.connect first"
             )
         return _attach(host, handle), host.spec
@@ -114,8 +114,8 @@ class LocalTarget(AbstractTarget):
         """Return the host. Raise `ClosedError` in a forked child of the process that opened the handle."""
         if self._num_forks_at_open != _num_forks:  # This is `_is_foreign`, inlined for speed.
             raise ClosedError(
-                "this accumulator belongs to the parent process, and this is a forked child; a child "
-                "can share only the round of a Server: make it with target=gradquorum.Server() before the fork"
+                "this accumulator belongs to the parent process, and cannot be used in a forked child; to share an "
+                "accumulator, create it with target=gradquorum.Server() before the fork"
             )
         return self._host
 

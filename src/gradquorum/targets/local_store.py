@@ -1,4 +1,4 @@
-"""Storage for `Parameters` on one machine. The chief updates the tables, and workers read them in place.
+"""Storage for `Parameters` on one machine. One process updates the tables, and workers read them in place.
 
 Each update takes a *round*, the merged gradients of one step, from the accumulator. It applies the optimizer, and then
 *publishes* the next step, which wakes the workers that wait for new parameters.
@@ -98,7 +98,8 @@ class LocalStore(AbstractStore):
     def _prepare(self, merged: Merged, signals: HeldSignals) -> tuple[Update, list[Callable[[], None]]]:
         """Prepare the writes of an update, including everything that can fail.
 
-        This runs inside the take, so after an error or Ctrl-C the accumulator keeps the gradients for the next update.
+        The target's `take` method calls this. So after an error or Ctrl-C, the accumulator keeps the gradients for the
+        next update.
         """
         self._view.check()
         settings, members = self._settings, zip(self._tables, merged.members, strict=True)

@@ -82,7 +82,7 @@ class AbstractStore(ABC):
         """Write a checkpoint between two updates.
 
         `is_automatic` is True unless the user requested the save. An automatic save never overwrites another training
-        run's checkpoint, or finite values with non-finite ones.
+        run's checkpoint. It also never replaces finite values with non-finite ones.
         """
 
     @abstractmethod

@@ -130,7 +130,6 @@ class Sender:
             write_to(connection.free[block])
             connection.lent[block] = connection.free.pop(block)
             reply = self._offer(connection, options, parts, block, None)
-            # This retries at most once, because a new block is never freed before its first use.
             # `Reclaimed` means that the server freed the idle block meanwhile. This retries at most once, because a new
             # block is never freed before its first use.
             if type(reply) is not m.Reclaimed:
@@ -201,8 +200,8 @@ def _piece(merger: Any, gradient: CheckedSparse | CheckedDense, copied: bool) ->
     Args:
         merger: the object that sorts and sums the member's rows, or None to leave the gradient as it is.
         gradient: the member's sparse or dense gradient.
-        copied: whether the server will copy the gradient. That copy sorts the ids, so coalescing here pays off only if
-            there are duplicates.
+        copied: whether the server will copy the gradient. The server sorts the ids as it copies, so coalescing here
+            then pays off only if there are duplicates.
     """
     if (
         merger is not None

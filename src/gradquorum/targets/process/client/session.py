@@ -142,7 +142,7 @@ class Client:
         """The idle connections, keyed by whether they belong to the main thread.
 
         A signal can interrupt a main-thread call after it has returned its connection to the pool. The call then closes
-        that connection, so no other thread may be using it. The list operations need no lock.
+        that connection. That is safe only because other threads never use it. The list operations need no lock.
         """
         self._failure: BaseException | None = None
         """Why the session has ended."""
@@ -162,7 +162,7 @@ class Client:
     def _connect(self, token: bytes | None) -> tuple[Channel, bytes]:
         """Return a connection and the session's token.
 
-        The server disconnects a client that authenticates slowly, which can happen on a busy machine. That is retried.
+        The server disconnects a client that authenticates slowly, as on a busy machine. This method then retries.
         """
         until = monotonic() + ANSWER_SECONDS
         while True:
@@ -227,9 +227,9 @@ class Client:
     def _raise_ended(self, failure: BaseException, *, outcome_known: bool) -> NoReturn:
         if isinstance(failure, ClosedError):
             raise ClosedError(str(failure)) from None
-        unknown = "" if outcome_known else "; whether this has taken effect is not known"
+        unknown = "" if outcome_known else ". The call may or may not have taken effect"
         raise UnavailableError(
-            f"the server at {self.path} is gone: {failure}; make a new handle once it is running again{unknown}",
+            f"the server at {self.path} is gone: {failure}; reopen the accumulator once it is running again{unknown}",
             outcome_known=outcome_known,
         ) from None  # The message already includes the cause.
 
@@ -260,7 +260,7 @@ class Client:
     def forget(self) -> None:
         """In a forked child, close the parent's sockets."""
         self._is_forked = True
-        self._failure = ClosedError("the parent of this forked child started this call; make a new call here")
+        self._failure = ClosedError("this call was started in the parent process; call it again in the forked child")
         self._anchor.forget()
         for connection in [*self._idle[False], *self._idle[True]]:
             connection.channel.forget()
@@ -426,7 +426,7 @@ class Client:
 
     def drop(self, handle: int) -> None:
         """Release a garbage-collected handle, even if no call follows. This never blocks, so finalizers can use it."""
-        # The anchor's message may be lost or late. So the next call releases the handle again, before its own request.
+        # The `Release` sent below may be lost or late, so the next call sends it again before its own request.
         self._dropped.append(handle)
         with contextlib.suppress(OSError):
             self._anchor.sender(encode(m.Release((handle,))))()

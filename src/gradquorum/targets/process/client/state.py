@@ -70,4 +70,4 @@ def send_state(client: Client, handle: int, sender: Sender, state: Mapping[str, 
     try:
         client.with_connection(send)
     except DeadlineExceededError as error:  # The memory budget stayed full, with on_full="block".
-        raise ResourceExhaustedError(f"no room for the state: {error}") from error
+        raise ResourceExhaustedError(f"the server has no room for the state: {error}") from error

@@ -175,7 +175,7 @@ class Handover(Generic[T]):
             # would roll the take back if it could not send one.
             self._client.exchange(connection, to_control(self._handle, IsClosed()))
         if not self._accepted:
-            raise BrokenChannel("nobody waits for the round any more")
+            raise BrokenChannel("the caller is no longer waiting for the result")
         self._client.check_in(connection)
         self._client.handovers.discard(self)
 

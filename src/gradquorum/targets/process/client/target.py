@@ -148,14 +148,16 @@ class ProcessTarget(AbstractTarget):
             self._client.fail(error)
 
     def _acknowledge(self, connection: Connection) -> None:
-        """Acknowledge the round. If that fails, the server keeps the round for the next take."""
+        """Acknowledge the round. If that fails, the server may keep the round for the next take."""
         try:
             # Only the main thread handles signals such as Ctrl-C, so other threads never need to retract.
             final = threading.current_thread() is not threading.main_thread()
             self._client.exchange(connection, m.Acknowledge(reply=True, final=final))
         except UnavailableError as error:
             connection.channel.close()
-            _logger.warning("a round has arrived, but its server may not know, and may deliver it again: %s", error)
+            _logger.warning(
+                "could not acknowledge the merged gradients, so the server may deliver them again: %s", error
+            )
         else:
             self._client.check_in(connection)
 
@@ -184,7 +186,7 @@ class ProcessTarget(AbstractTarget):
     ) -> concurrent.futures.Future[T]:
         def on_result(connection: Connection, result: T) -> None:
             if not future.wait_until_handed_out():
-                raise BrokenChannel("nobody waits for the round any more")
+                raise BrokenChannel("the caller is no longer waiting for the result")
             self._acknowledge(connection)
             future.set_result(result)
 
@@ -302,7 +304,7 @@ class ProcessTarget(AbstractTarget):
         if is_inside(self._client.path):  # A finalizer has interrupted the server, so waiting could deadlock.
             background.jobs.put(functools.partial(self.leave, worker))
             return
-        with contextlib.suppress(UnavailableError, ClosedError):  # The worker has already left.
+        with contextlib.suppress(UnavailableError, ClosedError):  # After these errors, the worker counts as gone.
             self._call_for_int(m.Leave(self._handle, to_worker(worker)))
 
     def state(self) -> dict[str, NDArray[Any]]:
@@ -331,7 +333,7 @@ class ProcessTarget(AbstractTarget):
 
     def _request_close(self, for_all: bool) -> int:
         self._sync_handovers()
-        with contextlib.suppress(UnavailableError, ClosedError):  # The handle is already closed.
+        with contextlib.suppress(UnavailableError, ClosedError):  # After these errors, nothing is left to close.
             return self._call_for_int(m.Close(self._handle, for_all))
         return 0
 

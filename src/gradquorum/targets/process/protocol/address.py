@@ -63,7 +63,7 @@ _followed_routes: dict[str, Route] = {}
 
 
 def follow_routes(routes: Mapping[str, Route]) -> None:
-    """Connect to these servers through their routes. This process must exit when the servers' process does."""
+    """Use these routes for later connections. This process must exit when the servers' process does."""
     for path in _followed_routes.keys() - routes.keys():
         del _followed_routes[path]
     _followed_routes.update(routes)
@@ -103,7 +103,7 @@ def check_key(authkey: bytes | None) -> None:
     """
     if authkey is not None and (not isinstance(authkey, bytes) or not authkey):
         got = "b''" if isinstance(authkey, bytes) else type(authkey).__name__  # Never show the key itself.
-        raise InvalidArgumentError(f"authkey: expected bytes (not empty) or None; got {got}")
+        raise InvalidArgumentError(f"authkey: expected non-empty bytes or None; got {got}")
 
 
 def know_key(path: str, key: bytes | None) -> None:
@@ -141,8 +141,8 @@ def as_path(address: str | os.PathLike[str]) -> str:
         raise InvalidArgumentError(f"address: expected a path, got {address!r}")
     if "://" in os.fspath(address):
         raise InvalidArgumentError(
-            f"address: expected the path of a Unix socket, got the URL {os.fspath(address)!r}: a server is for the "
-            "processes of its own machine; for several machines give target='ray'"
+            f"address: expected the path of a Unix socket, got the URL {os.fspath(address)!r}: a server accepts only "
+            "processes on its own machine; for several machines, pass target='ray'"
         )
     path = os.path.abspath(os.path.expanduser(address))
     if len(os.fsencode(path)) + len(_KEY_SUFFIX) > _MAX_PATH_BYTES or "\0" in path:
@@ -170,7 +170,7 @@ def _read_key(path: str) -> bytes:
         if error.errno in (errno.EMFILE, errno.ENFILE):  # This process is at fault, not the server.
             raise no_descriptor("this process", error) from error
         raise UnavailableError(
-            f"no server at {path}, or not one for this user: {error}{_no_server_advice(path)}"
+            f"no server at {path}, or this user cannot access it: {error}{_no_server_advice(path)}"
         ) from error
     if owner not in (os.geteuid(), _ROOT):
         raise UnavailableError(
@@ -229,7 +229,7 @@ def dial(path: str) -> socket.socket:
 def _no_server_advice(path: str) -> str:
     """Return the advice that ends a "no server" error message."""
     if os.path.isdir(path):
-        return "; this is a folder, and an address is the path of a socket in one"
+        return "; this is a folder, but an address must be the path of a socket"
     folder = os.path.dirname(path)
     # A generated directory is removed when its server ends.
     if os.path.basename(folder).startswith(_PREFIX) and not os.path.exists(folder):
@@ -303,7 +303,7 @@ class Address:
                 lock = os.open(name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
             except OSError as error:
                 raise InvalidArgumentError(
-                    f"address: expected a path in a folder where files can be created: {error}; pass another path"
+                    f"address: cannot create the server's key file: {error}; pass another path"
                 ) from error
             try:
                 if not try_lock(lock):
@@ -327,12 +327,12 @@ class Address:
         """
         if not _is_key(self._lock):
             raise InvalidArgumentError(
-                f"address: expected no file of others at {self.path}{_KEY_SUFFIX}, where the server's key goes; pass "
-                "another path"
+                f"address: the server's key file would overwrite {self.path}{_KEY_SUFFIX}, which is an unrelated file "
+                "or belongs to another user; pass another path"
             )
         with contextlib.suppress(FileNotFoundError):
             if not stat.S_ISSOCK(os.lstat(self.path).st_mode):
-                raise InvalidArgumentError(f"address: {self.path} exists already and is not a socket")
+                raise InvalidArgumentError(f"address: {self.path} already exists and is not a socket")
             if _is_answered(self.path):  # A server keeps running even if its key file is removed.
                 raise InvalidArgumentError(f"address: another program listens at {self.path}; pass another path")
 
@@ -375,7 +375,7 @@ class Address:
         self.listener.close()
         self._remove_directory()
         with contextlib.suppress(OSError):
-            lock, self._lock = self._lock, -1  # The descriptor will be reused, so `forget` must not close it.
+            lock, self._lock = self._lock, -1  # The number may be reused, so `forget` must not close it.
             os.close(lock)
 
     @property
@@ -425,7 +425,7 @@ def _remove_dead_directories() -> None:
 
 
 def _is_key(file: int) -> bool:
-    """Return whether a file can be a key file of this user's server. It is empty if the user supplied the key."""
+    """Return whether a file can be a key file of this user's server. A user-supplied key leaves that file empty."""
     status = os.fstat(file)
     is_ours = status.st_uid == os.geteuid() and stat.S_ISREG(status.st_mode)
     return is_ours and os.pread(file, len(_MARK), 0) in (b"", _MARK)
@@ -448,7 +448,7 @@ def _make_folder(folder: str) -> str | None:
         return None
     except OSError as error:
         raise InvalidArgumentError(
-            f"address: the folder {folder} is not there and cannot be made: {error.strerror}; make it first, with "
+            f"address: the folder {folder} does not exist and cannot be created: {error.strerror}; create it with "
             f"mkdir -p {shlex.quote(folder)}, or pass another path"
         ) from error
     return folder

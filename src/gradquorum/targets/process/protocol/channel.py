@@ -301,7 +301,7 @@ class Channel:
             for step in steps:
                 step(adapter, key)
         except AuthenticationError as error:
-            raise BrokenChannel("the authentication key is not the right one") from error
+            raise BrokenChannel("the authentication key is wrong") from error
         except AssertionError as error:
             raise _broken(error) from error
 

@@ -85,9 +85,9 @@ def encode_request(message: Struct) -> bytes:
             FROM_CLIENT.decode(data)
         except msgspec.ValidationError as error:
             raise InvalidArgumentError(
-                f"{type(message).__name__}: expected names and workers of at most {m.MAX_TEXT_BYTES} bytes, at most "
-                f"{m.MAX_MEMBERS} members, and at most {m.MAX_MESSAGE_BYTES} bytes in all, got more ({error}): nothing "
-                "was sent to the server; use shorter names, or several groups"
+                f"{type(message).__name__}: the request is too large ({error}), so nothing was sent to the server. It "
+                f"may have at most {m.MAX_TEXT_BYTES} bytes per name or worker, at most {m.MAX_MEMBERS} members, and "
+                f"at most {m.MAX_MESSAGE_BYTES} bytes in total; use shorter names, or several groups"
             ) from None
     return data
 
@@ -99,7 +99,7 @@ def to_failure(error: BaseException) -> m.Failure:
     """Encode an error. An error of any other library is first wrapped in one of ours."""
     if not isinstance(error, GradQuorumError):
         if isinstance(error, MemoryError):
-            error = ResourceExhaustedError(f"the server has no memory: {describe_memory_error(error)}")
+            error = ResourceExhaustedError(f"the server is out of memory: {describe_memory_error(error)}")
         else:
             error = GradQuorumError(f"the server failed: {type(error).__name__}: {error}")
     name = next(cls.__name__ for cls in type(error).__mro__ if _ERRORS.get(cls.__name__) is cls)
@@ -183,7 +183,7 @@ def from_json(text: str) -> RoundSpec:
             spec.options.pop("engine", None)
         return from_spec(spec)
     except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
-        raise InvalidArgumentError(f"spec: expected the spec of an accumulator: {error}") from error
+        raise InvalidArgumentError(f"spec: not a valid accumulator spec: {error}") from error
 
 
 # Overviews

@@ -4,7 +4,7 @@ Client and server exchange these arrays in one buffer. An accumulator has one or
 consists of the ids and values of each sparse member, and the values of each dense member. A result also has the per-row
 counts of each sparse member.
 
-Only each member's size is sent, as a `Part`, and each side computes the offsets from the sizes. A sparse member's
+A message holds only each member's size, as a `Part`, from which each side computes the offsets. A sparse member's
 gradient has the layout that `AbstractSparseReducer.pack` writes.
 """
 
@@ -144,7 +144,7 @@ def num_gradient_bytes(specs: Sequence[Spec], parts: Sequence[Part], *, ids: boo
 def late_error_of(part: Part) -> str | None:
     """Return the message of a validation error that the client found but did not raise, or None.
 
-    The server raises it, because only the server can check the row shape, and that error must be reported first.
+    The server raises that error, because a wrong row shape must be reported first, and only the server can check it.
     """
     return None if part.late_error is None else from_text(part.late_error)
 

@@ -26,7 +26,7 @@ def make_memory(num_bytes: int) -> int:
     """
     if num_bytes >= LARGE_BYTES and num_bytes > (available := available_bytes()):
         raise ResourceExhaustedError(
-            f"no shared memory: {num_bytes} bytes are needed and {available} available; nothing has changed",
+            f"not enough shared memory: {num_bytes} bytes are needed and {available} available; nothing has changed",
             needed_bytes=num_bytes,
         )
     return make_sealed("gradquorum", num_bytes, reserve=True)

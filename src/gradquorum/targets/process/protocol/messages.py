@@ -32,10 +32,10 @@ connection, and its session ends when the anchor closes. These are the tags and 
 Any request may be answered with 44 Failure. A waiting client receives 40 Heartbeat, and every session receives 41 Bye
 when the server closes.
 
-An apply is one request and one reply. The worker validates the gradient and sums its duplicate ids. If sums use a wider
-dtype than the gradient, the server sums them instead. The worker writes the gradient once, to a "block": a buffer of
-shared memory that the server has allocated for this connection. The accumulator uses large values in place, and copies
-small ones. Only the same connection reuses a block, and only after nothing reads it any more.
+An apply is one request and one reply. The worker validates the gradient, and sums the rows of duplicate ids. If sums
+use a wider dtype than the gradient, the server sums those rows instead. The worker writes the gradient once, to a
+"block": a buffer of shared memory that the server has allocated for this connection. The accumulator uses large
+gradients in place, and copies small ones. Only the same connection reuses a block, once nothing reads it any more.
 
 A result is written to new shared memory, which the taking client maps copy-on-write. Small gradients and results are
 sent inside the message instead.
@@ -96,7 +96,10 @@ class MemberSpec(_Message):
 
     name: Text
     sparse: bool | Literal["keyed"]
-    """"keyed" marks a keyed table. Older releases would ignore a separate field, and so misread a checkpoint."""
+    """Whether the tensor is sparse, or "keyed" for a keyed table.
+
+    That is not a separate field, because older releases would ignore such a field and misread the checkpoint.
+    """
     dtype: Annotated[bytes, Meta(max_length=32)]
     shape: Annotated[tuple[Size | None, ...], Meta(max_length=64)]
     reduction_type: Annotated[bytes, Meta(max_length=32)]
@@ -157,7 +160,7 @@ class Lend(_Message, tag=5):
     local_step: Int64 | None = None
     worker: Text | None = None
     sequence: Size | None = None
-    """This field and the two above are as in `Apply`. They let a stale or duplicate gradient skip the memory wait."""
+    """This field and the two above are as in `Apply`, so that a stale or duplicate gradient never waits for memory."""
 
 
 class Apply(_Message, tag=6):
@@ -222,7 +225,7 @@ class GetState(_Message, tag=12):
 
 
 class WaitPublished(_Message, tag=14):
-    """Wait until the chief announces that the parameters of a step are ready."""
+    """Wait until the updating process announces that the parameters of a step are ready."""
 
     handle: Size
     step: Int64
@@ -295,7 +298,7 @@ class Judged(_Message, tag=35):
     status: Annotated[int, Meta(ge=0, le=15)]
     step: Int64
     lag: Annotated[int, Meta(ge=0)]
-    """The difference of two int64 steps, which msgpack's unsigned 64 bits can hold."""
+    """The number of steps by which the gradient is behind. It can exceed int64, but fits in msgpack's uint64."""
     num_accumulated: Size
     first_status: Annotated[int, Meta(ge=0, le=15)] | None
     freed: Ids

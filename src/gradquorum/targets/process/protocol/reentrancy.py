@@ -48,8 +48,8 @@ def check_outside(path: str) -> None:
     """
     if _servers and is_inside(path):
         raise GradQuorumError(
-            "this call would wait for ever: it was made by a signal handler or finalizer that interrupted the server "
-            f"at {path}, which is in this process; make it in another thread. Nothing has changed"
+            "this call would deadlock: it was made by a signal handler or finalizer that interrupted the server "
+            f"at {path}, which runs in this process; call it from another thread. Nothing has changed"
         )
 
 

@@ -45,7 +45,7 @@ def state_arrays(state: Mapping[str, Any]) -> list[NDArray[Any]]:
     for name, array in state.items() if isinstance(state, Mapping) else [(None, None)]:
         if not isinstance(name, str) or not isinstance(array, np.ndarray) or array.dtype.str not in _DTYPES:
             raise InvalidArgumentError(
-                f"state: expected a mapping of names to plain arrays, as state_dict() returns it; got {name!r}: "
+                f"state: expected a mapping of names to plain arrays, as returned by state_dict(); got {name!r}: "
                 f"{type(array).__name__}"
             )
         entries.append(_Entry(to_text(name), array.dtype.str, array.shape))

@@ -79,7 +79,7 @@ def handle_apply(server: ServerContext, peer: Peer, message: m.Apply) -> m.Judge
 def _apply(server: ServerContext, peer: Peer, message: m.Apply) -> ApplyReceipt | None:
     """Validate a gradient and pass it to its accumulator. Return None if its block has been freed."""
     deadline, peer.deadline = peer.deadline, None
-    # Read the block before anything can raise, because a block that was never read is never reported as reusable.
+    # Read the block before anything can raise, because only blocks that were read are reported as reusable.
     memory = (
         np.frombuffer(message.inline or b"", np.uint8) if message.block is None else _read(server, peer, message.block)
     )
@@ -167,6 +167,6 @@ def _gradients(hosted: HostedRound, views: list[Any], parts: tuple[m.Part, ...])
 
 
 def _sparse(spec: SparseSpec, where: str, indices: Any, values: Any) -> CheckedSparse:
-    """Validate a sparse gradient. One from a well-behaved client passes the fast check."""
+    """Validate a sparse gradient. The slow check runs only if the fast check does not accept the gradient."""
     ids = indices.copy()  # The client cannot change the copy.
     return plain_sparse(spec, ids, values) or check_sparse(spec, where, ids, values)[0]

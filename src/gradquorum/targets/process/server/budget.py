@@ -1,8 +1,8 @@
 """The server-wide memory limit, `max_bytes`.
 
 When the limit is reached, an *apply* (a client's `apply_grad`) blocks until a *take* (`take_grad`) frees memory, or
-raises if no take can. The apply waits before it gets its *block* of shared memory, so it holds no memory that others
-need. A finished take is briefly *retractable*: its client can still undo it, so its gradients stay in memory.
+raises if no take can. The apply waits before it gets its *block*, a buffer of shared memory, so it holds no memory that
+others need. A finished take is briefly *retractable*: its client can still undo it, so its gradients stay in memory.
 """
 
 from __future__ import annotations
@@ -70,8 +70,8 @@ class MemoryBudget:
         gradients += sum(hosted.round.held_bytes for hosted in self._rounds.all())
         with self._peers_lock:
             pools = [*(peer.buffers for peer in self.peers), *self._orphaned]
-        # `lent` is the gradients' bytes that lie in shared memory, which must not count twice. Read it last, so that it
-        # includes a gradient that arrives meanwhile.
+        # `lent` counts the gradient bytes that are in shared memory, so that they are not counted twice. Read it last,
+        # so that it includes a gradient that arrives meanwhile.
         lent = sum(pool.lent_bytes for pool in pools)
         return self.memory.num_bytes + max(gradients - lent, 0)
 

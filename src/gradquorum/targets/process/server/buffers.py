@@ -27,7 +27,7 @@ _COPIES_PER_BLOCK = 16
 
 
 class _Reader(weakref.ref[Any]):
-    """A weak reference to the array through which a block is read."""
+    """A block's *reader*: a weak reference to the array through which the block is read."""
 
     __slots__ = ("lent_bytes", "number")
     number: int
@@ -146,7 +146,7 @@ class BufferPool:
         return as_bytes(mapping).copy()
 
     def restore_notices(self, freed: tuple[int, ...], reclaimed: tuple[int, ...]) -> None:
-        """Take back the results of `freed` and `reclaimed` after a failure, so that the next reply reports them."""
+        """Put back the results of `freed` and `reclaimed` after a failure, so that the next reply reports them."""
         with self._lock:
             self._copied += freed
             self._reclaimed += reclaimed

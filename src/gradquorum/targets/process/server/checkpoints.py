@@ -8,7 +8,7 @@ A *snapshot* is an accumulator's whole state. A server that saves every change (
 * Accumulators are restored before the server accepts connections, on a different engine if necessary. A `staleness`
   option that calls a user's function cannot be saved, so its accumulator is restored when that option is passed again.
 * Workers that had left still count as having left after a restart, unless all workers had left.
-* For `take_async`, the fact that the result arrived is saved just after the call returns, and not before.
+* For `take_async`, the server records the delivery of the result only just after the call returns.
 * With ``--every 0``, changes made by the server's own process are saved every second.
 * If a save fails during a take request, the accumulator keeps the gradients. Any other call raises `UnavailableError`
   with an unknown outcome. If no call waits for the save, or the save only records that a result arrived, the failure is
@@ -65,13 +65,11 @@ class Checkpoints:
             self._lock_path = os.path.join(self._directory, _LOCK_NAME)
             self._lock = os.open(self._lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
         except (OSError, ValueError) as error:  # A NUL in the path raises ValueError.
-            raise InvalidArgumentError(
-                f"checkpoint: expected a directory that can be made and written to: {error}"
-            ) from error
+            raise InvalidArgumentError(f"checkpoint: cannot create or write to the directory: {error}") from error
         try:
             if not try_lock(self._lock):
                 raise InvalidArgumentError(
-                    f"checkpoint: expected a directory of this server's own, but another server uses {self._directory}"
+                    f"checkpoint: another server uses {self._directory}; each server needs its own directory"
                 )
             for name in os.listdir(self._directory):
                 if HALF_WRITTEN.fullmatch(name):  # A killed server left this file behind.
@@ -93,8 +91,8 @@ class Checkpoints:
         name = checkpoint_name(self._directory, shared_name)
         if len(name) > _MAX_NAME_BYTES:
             raise InvalidArgumentError(
-                f"shared_name: expected one that makes a file name of at most {_MAX_NAME_BYTES} bytes, as this server "
-                f"keeps checkpoints, but the file name has {len(name)} bytes"
+                f"shared_name: too long for this server's checkpoints: the file name would have {len(name)} bytes, but "
+                f"may have at most {_MAX_NAME_BYTES} bytes; use a shorter name"
             )
         return RoundFile(os.path.join(self._directory, name), self._check_folder_unchanged, self._appenders)
 
@@ -105,7 +103,7 @@ class Checkpoints:
             FileNotFoundError: the locked folder was removed.
         """
         if not is_same_file(self._lock, self._lock_path):
-            raise FileNotFoundError(f"{self._directory} was removed, and there is another folder in its place")
+            raise FileNotFoundError(f"{self._directory} was removed and replaced with another folder")
 
     def kept(self) -> Iterator[tuple[str, RoundFile]]:
         """Yield the shared name and the file of each saved accumulator. Other files in the folder are ignored."""
@@ -169,7 +167,7 @@ class RoundFile:
         with self._lock, self._reading():
             text = read_spec(self.path)
             if text is None:
-                raise InvalidArgumentError("its spec is not in it")
+                raise InvalidArgumentError("the file does not contain the accumulator's spec")
             return from_json(text)
 
     def restore(self, host: RoundHost, own_handle: Handle) -> None:
@@ -185,7 +183,7 @@ class RoundFile:
             self._version, self._saved = host.round.version, Saved.of(*_snapshot(host, own_handle))
         if host.round.num_undelivered:
             _logger.warning(
-                "%s: %d rounds may have arrived before the last server ended; they will be delivered again",
+                "%s: %d rounds may already have been delivered by the previous server; they will be delivered again",
                 self.path,
                 host.round.num_undelivered,
             )
@@ -197,16 +195,16 @@ class RoundFile:
             yield
         except InvalidArgumentError as error:
             is_damaged = isinstance(error.__cause__, DamageError)
-            cure = "Put an intact copy in its place" if is_damaged else "Use the spec it was saved with"
+            cure = "Replace it with an intact copy" if is_damaged else "Use the spec it was saved with"
             files = "the file and its journal" if os.path.lexists(self._journal.path) else "the file"
             raise InvalidArgumentError(
-                f"the checkpoint {self.path} does not fit, and has not been changed. {cure}, or move {files} away: "
+                f"the checkpoint {self.path} cannot be loaded, and was left unchanged. {cure}, or move {files} away: "
                 f"{error}"
             ) from error
         except OSError as error:
             raise GradQuorumError(f"the checkpoint {self.path} cannot be read: {error}") from error
         except MemoryError as error:
-            raise ResourceExhaustedError(f"no memory for the checkpoint {self.path}") from error
+            raise ResourceExhaustedError(f"not enough memory to load the checkpoint {self.path}") from error
 
     def save(self, host: RoundHost, own_handle: Handle) -> None:
         """Save the accumulator if it has changed. If several threads call this at once, one write serves them all.
@@ -243,8 +241,7 @@ class RoundFile:
     def num_mergeable(self, prefix: Prefix) -> int:
         """Return how many of the oldest gradients this thread may merge now to save memory.
 
-        The journal records gradients one by one. So a thread that writes the journal may merge only those already
-        saved.
+        The journal records gradients one by one, so a thread that writes the journal may merge only saved gradients.
         """
         saved = self._saved
         if saved is None or saved.serials[-1] != prefix.serial or threading.get_ident() not in (self._appenders or ()):
@@ -287,7 +284,7 @@ class RoundFile:
             except OSError as error:
                 self._version, self._saved = -1, None  # The file may be gone, so the next save must rewrite it.
                 raise GradQuorumError(
-                    f"the checkpoint {self.path} cannot be removed, and so its round is not closed: {error}"
+                    f"the checkpoint {self.path} cannot be removed, so its accumulator stays open: {error}"
                 ) from error
             self._is_over = True
 

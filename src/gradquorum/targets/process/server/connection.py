@@ -43,7 +43,7 @@ from gradquorum.targets.process.server.peer import Peer
 _RETRACT_SECONDS = 0.1
 """How long a take can be retracted after its acknowledgment, unless the client sends another request first."""
 _RELIED_ON = (Apply, Join, Leave, LastSequence, NumAccepted)
-"""Workers rely on the replies to these requests. So a server that saves each change fails them if it cannot save."""
+"""Workers rely on the replies to these requests. With `saves_each_change`, such a request fails if its save fails."""
 
 _logger = logging.getLogger("gradquorum")
 
@@ -81,7 +81,10 @@ class Connection:
         if not isinstance(hello, Hello):
             return False
         if hello.version != VERSION:
-            error = GradQuorumError(f"the server speaks version {VERSION} of the protocol, the client {hello.version}")
+            error = GradQuorumError(
+                f"the server uses version {VERSION} of the protocol, but the client uses version {hello.version}; "
+                "install the same gradquorum release for both"
+            )
             peer.channel.send(encode(to_failure(error)))
             return False
         try:
@@ -108,7 +111,8 @@ class Connection:
         if kind is Goodbye:
             peer.session.orderly = True
             return False
-        # A read-only request may come from a signal handler that then raises, so the take must stay retractable.
+        # A read-only request may come from a signal handler in the client. If that handler then raises, the client
+        # retracts the take, so the take must not become final yet.
         may_raise = _is_query(message) and peer.busy_since < final_at
         # Any other request makes the last take final. A `Release` does not, because clients send it before any request,
         # including a read-only one.

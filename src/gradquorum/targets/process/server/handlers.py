@@ -48,12 +48,12 @@ def _release(server: ServerContext, peer: Peer, message: m.Release) -> None:
 def _take(server: ServerContext, peer: Peer, message: m.Take) -> Any:
     hosted, handle = peer.session.get(message.handle)
     m.check(message.num_required > 0, "num_required must be positive")
-    m.check(not (message.exact and hosted.spec.options.compact), "exact=True: expected compact=False, got True")
+    m.check(not (message.exact and hosted.spec.options.compact), "exact=True requires compact=False")
     return peer.take.take(hosted, handle, message)
 
 
 def _cancel(server: ServerContext, peer: Peer, message: m.Cancel) -> None:
-    """Do nothing, because the take has already been answered."""
+    """Ignore a `Cancel` that arrives after its take was answered. `ServerTake` handles one that arrives in time."""
 
 
 def _acknowledge(server: ServerContext, peer: Peer, message: m.Acknowledge) -> None:

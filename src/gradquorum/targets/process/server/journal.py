@@ -23,7 +23,10 @@ from gradquorum.core.rounds.records import Contribution, Prefix
 from gradquorum.core.system.files import sync_folder
 
 _SPARE_BYTES = 32 << 20
-"""A journal's size limit is ``2 * (snapshot + accumulated gradients)`` plus this. It bounds the restart time."""
+"""A journal may grow to twice the size of the snapshot and the accumulated gradients, plus this many bytes.
+
+That limit bounds the time that a restart needs to replay the journal.
+"""
 
 
 class Journal:
@@ -101,7 +104,7 @@ def _empty(descriptor: int) -> None:
 
 
 class JournalCompactor(Compactor):
-    """Merges accumulated gradients to save memory, but only those that are already in the journal.
+    """Merges accumulated gradients to save memory. Unless memory is short, it merges only those in the journal.
 
     The journal records gradients one by one, which is impossible once they are merged.
     """

@@ -39,7 +39,7 @@ class Peer:
         self.deadline: Deadline | None = None
         """The deadline of an apply, from its `Lend` request until its `Apply` request."""
         self.opened: int | None = None
-        """The number of the accumulator handle that the last request opened, until the next request confirms it."""
+        """The handle that the last request opened, if any. The next request confirms that the client received it."""
         self.request: type | None = None
         """The type of the request that is being handled."""
         self.busy_since: float | None = None

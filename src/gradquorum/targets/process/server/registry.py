@@ -33,7 +33,7 @@ from gradquorum.targets.process.server.checkpoints import Checkpoints, RoundFile
 from gradquorum.targets.process.server.journal import JournalCompactor
 from gradquorum.targets.status import SaveLog, Status
 
-_DISCARDED = "%d gradients were discarded: the round %s ended with its last handle, which nobody had closed"
+_DISCARDED = "%d gradients were discarded: the last handle on the accumulator %s was dropped without close()"
 
 _logger = logging.getLogger("gradquorum")
 
@@ -111,7 +111,7 @@ class HostedRound:
             self.saves.failed(error)
             raise
         except Exception as error:  # A failed save never damages the accumulator.
-            failure = GradQuorumError(f"the round {self.shared_name!r} could not be saved: {error}")
+            failure = GradQuorumError(f"the accumulator {self.shared_name!r} could not be saved: {error}")
             self.saves.failed(failure)
             raise failure from error
         self.saves.succeeded()
@@ -162,7 +162,7 @@ class RoundRegistry:
             if self._closed:
                 raise ClosedError("the server has been closed")
             hosted = self._rounds.get(shared_name)
-            # The server's handle is closed here only if Ctrl-C interrupted a close.
+            # `own_handle` can already be closed only if Ctrl-C interrupted an earlier `close`.
             is_new = hosted is None or hosted.own_handle.closed
             if hosted is None or is_new:
                 hosted = self._rounds[shared_name] = self._new(shared_name, spec, create)
@@ -183,13 +183,13 @@ class RoundRegistry:
         if spec is None:
             if file is None or not is_kept:
                 raise InvalidArgumentError(
-                    f"shared_name {shared_name!r}: this server has no such round (no open accumulator has that name); "
-                    "create it first and keep it open: a round ends with its last accumulator or group"
+                    f"shared_name {shared_name!r}: this server has no open accumulator with that name. Create it first "
+                    "and keep it open, because an accumulator is removed when its last handle is closed"
                 )
             spec = file.spec()
         if not create and not is_kept:
             raise ClosedError(
-                f"the accumulator {shared_name!r} has been closed, or was never at this server; make a new "
+                f"the accumulator {shared_name!r} has been closed, or never existed on this server; create a new "
                 "accumulator or group of that name to continue"
             )
         return HostedRound(shared_name, spec, file)
@@ -303,7 +303,7 @@ class RoundRegistry:
 
     @property
     def is_entered(self) -> bool:
-        """Whether this thread is inside a call on the registry or an accumulator. A signal handler can run there."""
+        """Whether this thread is inside a call on the registry or an accumulator, as a signal handler may be."""
         return self._lock._is_owned() or any(hosted.round.is_entered for hosted in list(self._rounds.values()))
 
     def close_all(self) -> None:

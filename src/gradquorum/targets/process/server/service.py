@@ -124,7 +124,7 @@ class Service:
         return self._address.is_foreign
 
     def close(self) -> int:
-        """Implement `gradquorum.Server.close`. If Ctrl-C interrupts it, the next call or the exit finishes it."""
+        """Implement `gradquorum.Server.close`. After Ctrl-C, the next call or the process's exit finishes closing."""
         if self.is_foreign:
             return 0
         if self._is_being_closed:  # Another thread is closing, or a signal handler has interrupted this thread's close.

@@ -48,7 +48,7 @@ class Session:
                 self._handles[number] = hosted, handle
                 return number
         self._rounds.lose(hosted, handle)
-        raise ClosedError("the client has gone")
+        raise ClosedError("the client has disconnected")
 
     def get(self, number: int) -> tuple[HostedRound, Handle]:
         """Return the accumulator and the handle for a number. A closed handle is found until it is released."""
@@ -87,7 +87,7 @@ class Session:
             return False
         with self._lock:
             if self._ended:
-                raise ClosedError("the client has gone")
+                raise ClosedError("the client has disconnected")
             self._leases.setdefault(hosted, set()).add(worker)
             return self._rounds.lease(hosted, worker, self)
 
