@@ -257,7 +257,7 @@ nb::object array_on(gq::Buffer buffer, gq::DType type, bool complex, const Dims&
     dims[i] = static_cast<Py_intptr_t>(shape[i]);
     bytes = gq::checked_mul(bytes, shape[i]);
   }
-  if (bytes > buffer.size()) throw nb::value_error("shape: more than there is memory");
+  if (bytes > buffer.size()) throw nb::value_error("shape: too large for the buffer");
   void* const data = buffer.size() != 0 ? static_cast<void*>(buffer.bytes()) : &nothing;
   nb::object owner = to_python(std::move(buffer));
   PyObject* const dtype = numpy.from_type(number_of(type, complex));

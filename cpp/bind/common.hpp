@@ -23,7 +23,7 @@ namespace gq = gradquorum;
 
 /// A reducer's configuration (dtypes, reduction and number of threads), parsed from Python's arguments.
 struct BoundSpec {
-  gq::Spec spec;         ///< The core's configuration. For complex64, its dtype is float32, and so on.
+  gq::Spec spec;         ///< The core's configuration. A complex dtype is replaced by its real part's dtype.
   bool complex = false;  ///< Whether the dtype is complex. The core sees one complex element as two floats.
 
   /// Throws std::invalid_argument for an unknown name or an unsupported combination.
@@ -113,8 +113,8 @@ bool is_plain_array(nb::handle object);
 /// Returns whether an object is a TensorMemory, our zero-copy view of a framework's tensor (see tensors.cpp).
 bool is_tensor_memory(nb::handle object);
 
-/// Returns a view of a contiguous, aligned NumPy array of this type (bfloat16 as uint16). Throws a TypeError otherwise,
-/// in which `what` names the argument.
+/// Returns a view of a contiguous, aligned NumPy array of this type (bfloat16 as uint16). For any other object, throws
+/// a TypeError that names the argument `what`.
 ArrayIn array_arg(const char* what, nb::handle array, gq::DType type, bool complex = false);
 
 /// Returns a view of an array of ids, which must be int64 [n].

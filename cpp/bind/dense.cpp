@@ -85,7 +85,8 @@ class DenseReducer {
     core.compacted = compacted;
     core.dtype = summed ? bound_.spec.accumulate : bound_.spec.storage;
     core.count = count;
-    if (total.is_none() != core.empty() || count < 0) throw nb::value_error("total: expected exactly if some carried it");
+    if (total.is_none() != core.empty() || count < 0)
+      throw nb::value_error("total: expected None if count is 0, or an array if count is positive");
     if (core.empty()) return out;
     const ArrayIn values = array_arg("total", total, core.dtype);
     if (values.ndim() != 1) throw nb::value_error("total: expected a vector");

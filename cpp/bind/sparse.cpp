@@ -25,7 +25,7 @@ using SparseLog = Log<SparseBlock, gq::Block>;
 
 /// A zero-copy gradient with at most this many ids is processed without releasing the GIL. Processing that many ids
 /// takes about 25 microseconds, which is faster than passing the GIL to a sleeping thread and getting it back.
-/// Releasing the GIL for every gradient would leave a server's cores idle.
+/// On a server, releasing the GIL for every gradient would leave cores idle during those handoffs.
 constexpr std::size_t locked_ids = 8192;
 
 /// Returns whether the dims after the first equal the tuple `row_shape`.
@@ -263,7 +263,7 @@ nb::list split(nb::handle indices, nb::handle rows, std::size_t num_parts, nb::h
   if (num_parts == 0) throw nb::value_error("num_parts: expected at least 1");
   std::optional<ArrayIn> firsts;
   if (!bounds.is_none()) firsts.emplace(ids_arg(bounds));
-  if (firsts && firsts->dim(0) + 1 != num_parts) throw nb::value_error("bounds: expected one less than parts");
+  if (firsts && firsts->dim(0) + 1 != num_parts) throw nb::value_error("bounds: expected num_parts - 1 ids");
   const gq::PartOf part_of = firsts ? gq::PartOf(static_cast<const std::int64_t*>(firsts->data()), num_parts - 1)
                                     : gq::PartOf(num_parts);
   const std::size_t n = ids.dim(0);

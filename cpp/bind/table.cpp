@@ -52,7 +52,7 @@ class ArrayInOut {
   ArrayInOut(const char* what, nb::handle array, gq::DType type, std::size_t num_rows, std::size_t width)
       : read_(array_arg(what, array, type)), written_(array) {
     if (!has_shape(read_, num_rows, width) || written_.data() != read_.data() || written_.size() != read_.num_bytes())
-      throw nb::value_error("state: expected one row for each of the table");
+      throw nb::value_error("state: the shape does not match the table");
   }
   void* data() const { return written_.data(); }  ///< First element.
 
@@ -145,7 +145,7 @@ nb::tuple merge_rows(nb::handle indices, nb::handle matrix, std::size_t num_thre
   const std::size_t width = rows.shape(1);
   const std::int64_t gap = count > 1 && width > 0 ? rows.stride(0) - static_cast<std::int64_t>(width) : 0;
   if (gap < 0 || (count > 0 && width > 1 && rows.stride(1) != 1))
-    throw nb::value_error("rows: expected each to be contiguous, and to lie after the one before");
+    throw nb::value_error("rows: expected contiguous rows at ascending addresses");
   const gq::DType type = rows.itemsize() == sizeof(float) ? gq::DType::f32 : gq::DType::f64;
   gq::IdGroups groups;
   gq::Buffer sums;
@@ -207,7 +207,7 @@ class BacklogIn {
     const std::size_t capacity = plans_.size() / plan_bytes;
     if (numbers.data() != last_.data() || last_.size() / sizeof(std::int32_t) != num_rows_ + 1 ||
         matrix.data() != plans_.data() || !has_shape(matrix, capacity, plan_bytes / sizeof(double)))
-      throw nb::value_error("backlog: expected that of this table");
+      throw nb::value_error("backlog: the shapes do not match the table");
     auto* const made = reinterpret_cast<std::int32_t*>(last_.data());
     backlog = {made, plans_.data(), capacity, static_cast<std::size_t>(made[num_rows_])};
     if (backlog.num_steps > capacity) throw nb::value_error("backlog: expected no more steps than plans");
@@ -331,7 +331,8 @@ nb::tuple find_keys(nb::handle cells, std::uint64_t salt, nb::handle entries, nb
 void add_keys(nb::handle cells, std::uint64_t salt, nb::handle indices, nb::handle entry_numbers) {
   const ArrayIn words = ids_arg(cells), ids = ids_arg(indices), numbers = ids_arg(entry_numbers);
   const WritableBytes written(cells);
-  if (written.data() != words.data() || written.size() != words.num_bytes()) throw nb::value_error("cells: have moved");
+  if (written.data() != words.data() || written.size() != words.num_bytes())
+    throw nb::value_error("cells: the array's buffer changed during the call");
   if (numbers.dim(0) != ids.dim(0)) throw nb::value_error("numbers: expected one for each id");
   const gq::KeyCells shape(words.dim(0), salt);
   const UnlockedFor unlocked(ids.num_bytes());

@@ -18,7 +18,7 @@ constexpr const char* api_name = "dlpack_exchange_api";      // The name of the 
 constexpr std::uint32_t api_major = 1;                       // Other major versions have a different layout.
 constexpr std::uint32_t api_minor = 3;                       // Older versions lack this API.
 constexpr std::int32_t cpu = 1;                              // DLPack's device type for CPU memory.
-constexpr std::int32_t max_dims = 8;                         // Python converts tensors with more dims.
+constexpr std::int32_t max_dims = 8;                         // Tensors with more dims use a slower path, in Python.
 
 /// A tensor that owns its memory, in DLPack's layout.
 struct Managed {
@@ -126,7 +126,7 @@ std::optional<TensorMemory> memory_of(nb::handle tensor, std::int32_t skip) {
 int export_tensor(PyObject* self, Py_buffer* view, int flags) {
   if (!nb::inst_ready(self)) {
     view->obj = nullptr;
-    PyErr_SetString(PyExc_BufferError, "this memory was never made");
+    PyErr_SetString(PyExc_BufferError, "this TensorMemory is not initialized");
     return -1;
   }
   TensorMemory& memory = *nb::inst_ptr<TensorMemory>(self);
@@ -197,7 +197,7 @@ nb::object tensor_on(const ExchangeApi& api, nb::handle array, nb::dlpack::dtype
 
 /// Returns ids `[1, n]` and values as framework tensors that share the arrays' memory.
 std::optional<std::pair<nb::object, nb::object>> coo_tensors(nb::handle type, nb::handle indices, nb::handle values) {
-  if (!PyType_Check(type.ptr())) throw nb::type_error("type: expected that of tensors");
+  if (!PyType_Check(type.ptr())) throw nb::type_error("type: expected a tensor class");
   const ExchangeApi* const api = api_of(reinterpret_cast<PyTypeObject*>(type.ptr()));
   if (api == nullptr) return {};
   constexpr auto kind = [](nb::dlpack::dtype_code code) { return static_cast<std::uint8_t>(code); };

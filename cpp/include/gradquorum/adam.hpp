@@ -19,7 +19,7 @@ namespace gradquorum {
 /// Throws std::out_of_range or std::invalid_argument unless the ids are sorted, unique, and inside the table.
 inline void check_merged(const OwnIds& ids, const Table& table) {
   ids.check_in_table(table.num_rows);
-  if (!ids.ascend()) throw std::invalid_argument("indices: expected them to ascend without repeats");
+  if (!ids.ascend()) throw std::invalid_argument("indices: expected strictly ascending ids");
 }
 
 /// Calls task(begin, end) on slices of the rows, possibly in parallel. Unlike our other kernels, the task keeps the

@@ -1,8 +1,7 @@
 /// The kernels for embedding lookups: grouping ids by value, and summing rows into bags.
 ///
-/// The backward pass of a lookup uses the same kernel: it sums the gradient's rows, with one bag per distinct id.
-///
-/// As in torch.nn.EmbeddingBag, a *bag* is a list of ids whose rows are summed.
+/// As in torch.nn.EmbeddingBag, a *bag* is a list of ids whose rows are summed. The backward pass of a lookup also uses
+/// sum_bags, to sum the gradient's rows with one bag per distinct id.
 #pragma once
 
 #include <algorithm>
@@ -70,7 +69,7 @@ inline Buffer sum_bags(BagsTask task, std::size_t num_threads) {
   ids.check_in_table(task.num_rows);
   if (task.bounds[0] != 0 || task.bounds[task.num_bags] != static_cast<std::int64_t>(task.num_ids) ||
       !std::is_sorted(task.bounds, task.bounds + task.num_bags + 1))
-    throw std::invalid_argument("bounds: expected them to ascend from 0 to the number of ids");
+    throw std::invalid_argument("bounds: expected ascending offsets from 0 to the number of ids");
   const std::size_t row_bytes = checked_mul(task.width, item_bytes(task.type));
   Buffer out(checked_mul(task.num_bags, row_bytes));
   if (out.size() == 0) return out;

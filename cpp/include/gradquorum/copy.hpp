@@ -39,8 +39,8 @@ inline bool streaming_pays(std::size_t bytes) {
   return bytes >= stream_bytes || (bytes >= short_piece_bytes && MemoryPool::instance().stats().live_bytes >= cache_bytes);
 }
 
-/// Copies values. Returns false if `check` is set and a value is infinite or NaN. `beside` is other work of the caller.
-/// It runs once, if possible while other threads copy, and its exceptions propagate. `streams` requests streaming
+/// Copies values. Returns false if `check` is set and a value is infinite or NaN. `beside` is a callback for unrelated
+/// work. It runs once, if possible while other threads copy, and its exceptions propagate. `streams` requests streaming
 /// regardless of the size.
 template <class Beside>
 bool copy_values(const Spec& spec, const unsigned char* from, unsigned char* to, std::size_t bytes, bool check,

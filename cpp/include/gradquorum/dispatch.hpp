@@ -63,7 +63,7 @@ namespace gradquorum {
 template <class StorageType, class AccumulateType>
 struct Types {
   using S = StorageType;     ///< The storage type, which gradients and results have.
-  using A = AccumulateType;  ///< The type of sums. It is unsigned for integers, so that overflow wraps.
+  using A = AccumulateType;  ///< The accumulate type, which sums have. It is unsigned for integers, so overflow wraps.
 };
 
 /// Calls f(Types<S, A>{}) with the C++ types that correspond to the two dtypes.

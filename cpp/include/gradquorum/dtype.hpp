@@ -1,5 +1,7 @@
 /// Element types, reductions, and their valid combinations.
 ///
+/// Gradients have the *storage type*, and sums are computed in the *accumulate type*, which may be wider.
+///
 /// Invariant: every `Spec` in use has a supported pair of storage and accumulate types.
 #pragma once
 

@@ -6,7 +6,8 @@
 // There is deliberately no include guard. All instruction sets give bitwise identical results, because the kernels only
 // add, multiply, divide and convert.
 //
-// S is the storage type of the gradients, A is the accumulate type of the sums, and D is the type of the destination.
+// S is the *storage type*, which the gradients have. A is the *accumulate type*, in which sums are computed, and which
+// may be wider. D is the type of the destination.
 
 namespace gradquorum {
 namespace GRADQUORUM_ISA {
@@ -167,7 +168,8 @@ GRADQUORUM_TARGET void finish_run(const A* sums, std::size_t count, A divisor, u
   }
 }
 
-/// Returns whether all elements are finite. Only infinities and NaN have all bits of `exponent` set.
+/// Returns whether all elements are finite. U is an unsigned integer of the element's size, and `exponent` is the bit
+/// mask of the exponent field. An element is infinite or NaN exactly if all of those bits are set.
 template <class U>
 GRADQUORUM_TARGET bool finite_run(const unsigned char* from, std::size_t count, U exponent) {
   constexpr std::size_t n = lanes<U>;

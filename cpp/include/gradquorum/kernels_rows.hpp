@@ -1,9 +1,9 @@
 // The inner loops that sum groups of rows.
 // Only dispatch.hpp includes this file, once per instruction set (see kernels.hpp).
 //
-// A *group* is the gradient rows that have the same id, and its sum is one row of the result. S is the storage type of
-// the gradients, A is the accumulate type of the sums, and D is the type of the result. An input row may already be a
-// sum of type A. If A differs from S, `accumulated_tag` is then set in the row's address.
+// A *group* is the gradient rows that have the same id, and its sum is one row of the result. S is the type of the
+// gradients. A is the *accumulate type*, in which sums are computed. D is the type of the result. An input row may
+// already be a sum of type A. If A differs from S, such a row has `accumulated_tag` set in its address.
 
 namespace gradquorum {
 namespace GRADQUORUM_ISA {

@@ -2,7 +2,7 @@
 // much as moving the rows, so merge.hpp adds each row directly to the sum for its id. Only dispatch.hpp includes this
 // file, once per instruction set, after kernels.hpp.
 //
-// S is the storage type of the gradients, A is the accumulate type of the sums, and D is the type of the result.
+// S is the type of the gradients, A is the type in which sums are computed, and D is the type of the result.
 
 namespace gradquorum {
 namespace GRADQUORUM_ISA {

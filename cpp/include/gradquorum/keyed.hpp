@@ -21,7 +21,7 @@ namespace gradquorum {
 struct KeyEntry {
   std::int64_t id;     ///< Written before the cell that points to this entry.
   std::int64_t last;   ///< The table's update count when this id was last updated.
-  std::int64_t place;  ///< If positive, the slot of the id's row. Otherwise minus the id's number of updates so far.
+  std::int64_t place;  ///< The slot of the id's row, if positive. Without a row, the id's update count, negated.
 };
 
 /// The size and the hash function of an index.
@@ -30,7 +30,7 @@ class KeyCells {
   /// Throws std::invalid_argument unless `count` is a power of two from 2 to 2^32.
   KeyCells(std::size_t count, std::uint64_t salt) : mask_(count - 1), salt_(salt) {
     if (count < 2 || count > (std::uint64_t{1} << 32) || (count & mask_) != 0)
-      throw std::invalid_argument("cells: expected a power of two of them");
+      throw std::invalid_argument("cells: the length must be a power of two from 2 to 2**32");
     shift_ = 64 - __builtin_ctzll(count);
   }
 

@@ -8,7 +8,7 @@
 ///
 /// Phase one sorts each range, and touches only ids. Phase two computes the result rows: it reads each input row once,
 /// in log order, and writes each result row once. There are two special cases. *Thin* rows, which are hardly larger
-/// than a pointer, are summed directly in phase one. And if the sort results of all ranges would not fit in the caches,
+/// than a pointer, can be summed directly in phase one. If the sort results of all ranges would not fit in the caches,
 /// phase one only counts the distinct ids, and each range is sorted right before it is gathered.
 #pragma once
 
@@ -43,7 +43,7 @@ struct Merged {
   Buffer counts;             ///< int64 [num_rows], gradients that touched the row.
 };
 
-/// The maximum size of a thin row, in the accumulate type. Thin rows are summed in phase one.
+/// The maximum size in bytes of a thin row, after conversion to the type of the sums.
 inline constexpr std::size_t thin_bytes = 16;
 
 /// Scratch memory for sorting rows. Each range uses the slice that corresponds to its rows.

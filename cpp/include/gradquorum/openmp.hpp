@@ -1,8 +1,8 @@
 /// Access to the threads of an OpenMP runtime that is already loaded, such as PyTorch's. We do not link to OpenMP.
 ///
 /// OpenMP's threads spin for milliseconds after each operation, and would compete with our helper threads for cores. So
-/// our jobs run on OpenMP's threads while those spin. Sleeping threads are not woken, because they would then spin on
-/// cores that workers need.
+/// our jobs run on OpenMP's threads while those spin. Once they sleep, we do not wake them, because they would then
+/// spin on cores that the training workers need.
 #pragma once
 
 #include <atomic>

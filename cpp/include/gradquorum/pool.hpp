@@ -55,8 +55,8 @@ class MemoryPool {
   /// The shelf that all cores share. It has free lists for all sizes.
   static constexpr std::size_t common_shelf = 0;
 
-  /// Returns the shelf for scratch memory. That is the calling core's own shelf, if the core's caches could hold this
-  /// size.
+  /// Returns the shelf for scratch memory. Medium sizes, which fit in a core's caches, use the calling core's own
+  /// shelf. All other sizes use the common shelf.
   static std::size_t scratch_shelf(std::size_t bytes) noexcept {
     if (bytes < own_from_bytes || bytes >= exact_bytes) return common_shelf;
     return num_classes + os::current_core() % num_own_shelves * num_own_classes;

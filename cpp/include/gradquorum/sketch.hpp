@@ -1,7 +1,7 @@
 /// Counting of the distinct ids in several gradients, which predicts how much memory summing them would save.
 ///
-/// Small counts are exact. Large counts are estimated from a HyperLogLog *sketch* that is stored with each *block*, one
-/// gradient's sorted ids and rows.
+/// Small counts are exact. Large counts are estimated from a HyperLogLog *sketch* that is stored with each large block.
+/// A *block* holds one gradient's sorted ids and rows.
 #pragma once
 
 #include <algorithm>

@@ -102,9 +102,8 @@ class ThreadPool {
  public:
   /// Calls task(i) once for each i < count, on at most `num_threads` threads, including the caller's. Returns when all
   /// calls have finished. If a call throws, the remaining ones are skipped, and the first exception is rethrown here.
-  /// Without `wake`, only helpers that are still awake take part, because waking one can take as long as copying half a
-  /// megabyte. Helpers are always woken for a job within series_gap of the previous one, since more are likely to
-  /// follow.
+  /// If `wake` is false, sleeping helpers are not woken, because waking one can take as long as copying half a
+  /// megabyte. The exception is a job within series_gap of the previous one, since more jobs are likely to follow.
   template <class Task>
   static void run(std::size_t num_threads, std::size_t count, Task&& task, bool wake = true) {
     const FloatModes modes;

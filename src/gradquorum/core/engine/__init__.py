@@ -28,7 +28,7 @@ _engines = {_NAMES[0]: _make_engine(_NAMES[0])}
 _warned = False
 
 engine_name: str = _NAMES[0]
-"""The default engine: ``"native"`` (C++) if it is installed, else ``"reference"`` (NumPy), which warns once."""
+"""The name of the default engine: ``"native"`` (C++) if it is installed, and otherwise ``"reference"`` (NumPy)."""
 
 coo_memory = _engines[engine_name].coo_memory
 """See `AbstractEngine.coo_memory`."""
@@ -78,9 +78,9 @@ def _warn_if_slow() -> None:
         return
     _warned = True
     warnings.warn(
-        "gradquorum was installed without its native engine, because there was no C++ compiler that can build it. It "
-        "uses the reference engine, which gives the same results far more slowly; engine='reference' silences this. "
-        f"For the native one, {how_to_compile()}",
+        "gradquorum was installed without its native engine, because no suitable C++ compiler was found. Falling back "
+        "to the reference engine, which gives the same results far more slowly. Pass engine='reference' to silence "
+        f"this warning. To build the native engine, {how_to_compile()}",
         RuntimeWarning,
         stacklevel=level_of_caller(),
     )

@@ -56,7 +56,7 @@ class Backlog(NamedTuple):
     """The deferred steps of a table since all its rows were last up to date. It starts as all zeros."""
 
     last: NDArray[np.int32]
-    """How many of these steps each row has had, `[rows + 1]`. The extra last entry is the total number of steps."""
+    """The number of these steps already applied to each row, `[rows + 1]`. The extra last entry counts all steps."""
     plans: NDArray[np.float64]
     """The plans, `[capacity, plan_width]`. A row that has had `i` steps catches up with plan `i`."""
 
@@ -130,7 +130,10 @@ def catch_up(table: AdamTable, backlog: Backlog) -> None:
 
 
 def defer(step: AdamStep, table: AdamTable, backlog: Backlog, ids: NDArray[np.int64], gradient: Floats) -> bool:
-    """Apply a step to the rows `ids`, and defer it for the other rows. If it cannot be deferred, only return False."""
+    """Apply a step to the rows `ids`, and defer it for the other rows.
+
+    Return False, and change nothing, if the step cannot be deferred.
+    """
     now = backlog.num_steps
     if now >= len(backlog.plans) or step.penalty:
         return False
@@ -148,7 +151,7 @@ def defer(step: AdamStep, table: AdamTable, backlog: Backlog, ids: NDArray[np.in
 
 
 def _extend(columns: NDArray[np.float64], step: AdamStep, dtype: np.dtype[np.floating]) -> bool:
-    """Add a deferred step to the plans, and return whether all plans are still within the error tolerance."""
+    """Add a deferred step to the transposed plans, and return whether all are still within the error tolerance."""
     keep, decay1, decay2, center, size, error, *terms = columns
     # A regular step rounds these factors to the dtype, so a deferred step must round them too.
     keep *= dtype.type(step.keep)

@@ -149,7 +149,7 @@ class AbstractSparseReducer(ABC):
     def consume(
         self, blocks: Sequence[Block], row_shape: tuple[int, ...], num_gradients: int, kept: list[Any]
     ) -> tuple[NDArray[np.int64], NDArray[Any], NDArray[np.int64]]:
-        """Merge like `merge`, but in less memory if possible, by destroying the blocks. The caller must own them.
+        """Merge like `merge`, but possibly free the blocks' values to save memory. Nothing else may use the blocks.
 
         The merged data is stored in `kept` at once. If the caller is interrupted, a second call with the same `kept`
         returns the same result, although the blocks are gone. A failed call loses nothing.
@@ -164,7 +164,7 @@ class AbstractSparseReducer(ABC):
     def distinct_bytes(self, blocks: Sequence[Block]) -> int:
         """Estimate the size in bytes of a log's distinct rows, counting one id and one row for each.
 
-        An element counts with the dtype's item size, or half the accumulate dtype's item size if that is larger.
+        The size of an element is taken to be the dtype's item size, or half the accumulate dtype's if that is larger.
         """
 
     @abstractmethod
@@ -173,7 +173,7 @@ class AbstractSparseReducer(ABC):
 
     @abstractmethod
     def import_block(self, parts: SparseParts, num_gradients: int) -> Block:
-        """Make a block from a copy of validated `parts`. Merging it is bitwise identical to merging the original.
+        """Make a block from a copy of validated `parts`. This is the exact inverse of `export_block`.
 
         Raises:
             MemoryError: an allocation failed.
@@ -199,7 +199,7 @@ class AbstractDenseReducer(ABC):
 
     @abstractmethod
     def distinct_bytes(self, blocks: Sequence[Block]) -> int:
-        """Return the size in bytes of one gradient of a log. Elements count as in the sparse reducer."""
+        """Return the size in bytes of one gradient of a log, with the same element size as in the sparse reducer."""
 
     @abstractmethod
     def export_block(self, block: Block) -> DenseParts:
@@ -275,7 +275,7 @@ class AbstractEngine(ABC):
             state: the optimizer state: arrays of shape `[rows, width]`, or `[rows, 1]` for a row-wise rule.
             indices: the ids, int64 `[n]`, in any order; repeats are summed first. None means all rows.
             values: the gradient's rows, `[n, width]`.
-            num_threads: a thread count, None for all cores, or `IDLE_THREADS`. It does not affect the result.
+            num_threads: a thread count, None for all cores, or `IDLE_THREADS`. The result does not depend on it.
 
         Raises:
             IndexError: an id is outside the table. Nothing has changed.
@@ -376,13 +376,14 @@ class AbstractEngine(ABC):
         Args:
             cells: the hash table, whose cells point into `entries`. Its length is a power of two from 2 to 2**32.
             salt: the table's hash salt, in `[0, 2**64)`.
-            entries: `[m, 3]`, with each entry's id, the time of its last update, and its *place*, which says where its
-                row is stored (see ``keyed.hpp``).
+            entries: one entry per known id, `[m, 3]`. The columns are the id, the table's update count when the id was
+                last updated, and the id's *place*. A positive place is the id's row number (see ``keyed.hpp``).
             ids: the ids to look up, `[n]`.
-            oldest: an id whose last update is below this value has expired, and gets no place.
+            oldest: the expiry limit. An id that was last updated before this update count has expired.
 
         Returns:
-            The index of each id's entry, or -1; and each id's place, or 0.
+            Two arrays. The first holds the index of each id's entry, or -1 if the id is missing. The second holds each
+            id's place, or 0 if the id is missing or has expired.
         """
 
     @abstractmethod

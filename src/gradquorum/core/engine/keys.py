@@ -1,7 +1,7 @@
 """The hash index and the random row initialization of keyed tables, in NumPy.
 
 The index maps an id to its *entry*, a row of the array `entries`. It is a hash table with linear probing. Each of its
-*cells* is 0 if empty; otherwise it holds the upper 32 bits of the id's hash, and the entry's index plus 1.
+*cells* is 0 if empty. Otherwise a cell holds the upper 32 bits of the id's hash, and the entry's index plus 1.
 ``cpp/include/gradquorum/keyed.hpp`` describes the memory layout.
 """
 
@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 ID, LAST, PLACE = range(3)
-"""The columns of `entries`: the id, the time of its last update, and where its row is stored."""
+"""The columns of `entries`: the id, the table's update count when it was last updated, and where its row is stored."""
 DRAWN_AT_ONCE = 1 << 14
 """The number of random elements generated at a time, chosen so that the temporaries stay in the CPU cache."""
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)

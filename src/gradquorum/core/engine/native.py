@@ -61,7 +61,7 @@ _INT64 = np.dtype(np.int64)
 
 
 def _num_threads(asked: int | None) -> int:
-    """Return the number of threads for a merge: `asked`, or by default one for each core of this process."""
+    """Return the number of threads for a kernel: `asked`, or by default one for each available core."""
     return num_cores() if asked is None else asked
 
 

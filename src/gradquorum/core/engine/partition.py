@@ -1,6 +1,6 @@
 """Partitioning of ids over shards, and the packed layout in which the parts of a gradient are sent.
 
-A *part* is the share of one shard. An id's *slot* is its row number within that shard.
+A *part* is the ids and rows that belong to one shard. An id's *slot* is its row number within that shard.
 """
 
 from __future__ import annotations

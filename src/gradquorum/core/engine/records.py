@@ -89,18 +89,20 @@ class SparseParts(NamedTuple):
         indices = _array(arrays, "indices", np.int64, ndim=1)
         n = len(indices)
         if n and not (indices[1:] > indices[:-1]).all():
-            raise InvalidArgumentError("indices: expected ascending ids")
+            raise InvalidArgumentError("indices: expected strictly ascending ids")
         if num_elements is None and n:
-            raise InvalidArgumentError("indices: expected none, as the row shape is not known")
+            raise InvalidArgumentError(f"indices: got {n} ids, but the shape of their rows is missing")
         width = _width(spec, num_elements) if n else None  # A sum without rows has no known width.
         rows = _values(arrays, "rows", spec, (n, width))
         counts = None
         if "counts" in arrays:
             counts = _array(arrays, "counts", np.int64, ndim=1)
             if counts.shape != (n,) or (n and not 1 <= counts.min() <= counts.max() <= num_gradients):
-                raise InvalidArgumentError(f"counts: expected {n} numbers from 1 to {num_gradients}")
+                raise InvalidArgumentError(f"counts: expected {n} values between 1 and {num_gradients}")
         elif num_gradients != 1:
-            raise InvalidArgumentError(f"counts: expected some for a block of {num_gradients} gradients, got none")
+            raise InvalidArgumentError(
+                f"counts: this array is missing, but a sum of {num_gradients} gradients needs it"
+            )
         late = {name.removeprefix(_LATE): array for name, array in arrays.items() if name.startswith(_LATE)}
         parts = None
         if late:
@@ -117,7 +119,7 @@ class SparseParts(NamedTuple):
                 raise InvalidArgumentError("late: expected weights above 0, and only for rows in the block")
         is_late = "is_late" in arrays
         if is_late and _array(arrays, "is_late", np.uint8, ndim=1, size=1)[0] != 1:
-            raise InvalidArgumentError("is_late: expected 1, or no such array")
+            raise InvalidArgumentError("is_late: if this array is present, its value must be 1")
         return cls(indices, rows, counts, _weight(arrays, is_empty=not n), parts, is_late)
 
 
@@ -129,7 +131,7 @@ class DenseParts(NamedTuple):
     num_carriers: int
     """The number of gradients that include this member."""
     weight: float
-    """The weight, as in `SparseParts.weight`."""
+    """The gradient's weight, or the total weight of a sum."""
     weighted: bool
     """Whether `total` is a sum to which the weights have already been applied."""
     num_late: int = 0
@@ -160,21 +162,25 @@ class DenseParts(NamedTuple):
         weighted = bool(_array(arrays, "weighted", np.uint8, ndim=1, size=1)[0])
         if not 0 <= carriers <= num_gradients or (carriers > 0) != ("total" in arrays):
             raise InvalidArgumentError(
-                f"num_carriers: got {carriers} of {num_gradients}, with total: {'total' in arrays}"
+                f"num_carriers: expected 0 without the array 'total', or 1 to {num_gradients} with it, "
+                f"got {carriers} {'with' if 'total' in arrays else 'without'} it"
             )
         if num_gradients != 1 and not weighted:
-            raise InvalidArgumentError(f"weighted: expected a sum for a block of {num_gradients} gradients")
+            raise InvalidArgumentError(f"weighted: expected True for a sum of {num_gradients} gradients, got False")
         total = None
         if carriers:
             if num_elements is None:
-                raise InvalidArgumentError("total: expected none, as its shape is not known")
+                raise InvalidArgumentError("total: the array is present, but the gradient's shape is missing")
             total = _values(arrays, "total", spec, (_width(spec, num_elements),))
         num_late, late_weight = 0, 0.0
         if "num_late" in arrays:
             num_late = int(_array(arrays, "num_late", np.int64, ndim=1, size=1)[0])
             late_weight = float(_array(arrays, "late_weight", np.float64, ndim=1, size=1)[0])
             if not 0 < num_late <= carriers or not 0 < late_weight <= num_late:
-                raise InvalidArgumentError(f"num_late: got {num_late} of {carriers} with weight {late_weight}")
+                raise InvalidArgumentError(
+                    f"num_late: expected 1 to {carriers} late gradients with a mean weight in (0, 1], "
+                    f"got {num_late} with a total weight of {late_weight}"
+                )
         return cls(total, carriers, _weight(arrays, is_empty=not carriers), weighted, num_late, late_weight)
 
 
@@ -200,13 +206,13 @@ def _array(arrays: Arrays, name: str, dtype: Any, *, ndim: int, size: int | None
         raise InvalidArgumentError(f"{name}: expected an array, got {type(array).__name__}")
     if array.dtype != dtype or array.ndim != ndim or (size is not None and array.size != size):
         raise InvalidArgumentError(
-            f"{name}: expected {np.dtype(dtype).name} of {ndim} dims, got {array.dtype.name} {array.shape}"
+            f"{name}: expected {np.dtype(dtype).name} with {ndim} dims, got {array.dtype.name} {array.shape}"
         )
     return np.require(array, np.dtype(dtype), ["C", "A"])
 
 
 def _values(arrays: Arrays, name: str, spec: ReducerSpec, shape: tuple[int | None, ...]) -> NDArray[Any]:
-    """Validate and return rows in the dtype or the accumulate dtype. None in `shape` matches any size."""
+    """Validate and return rows in the gradients' dtype or the accumulate dtype. None in `shape` matches any size."""
     array = arrays.get(name)
     storage, accumulate = real_dtype(spec.dtype), real_dtype(spec.accumulate_dtype)
     stored = np.dtype(np.uint16) if is_bfloat16(storage) else storage

@@ -5,7 +5,8 @@ arithmetic.
 
 `interface.py` documents the methods. A *reducer* sums and averages the gradients of one *member*, that is, one
 parameter of an accumulator. A *block* holds one gradient, or the sum of several, and a *log* is a list of blocks. Sums
-are computed in the *accumulate dtype*. Complex values are viewed as pairs of real values.
+are computed in the *accumulate dtype*, which may be wider than the gradients' dtype. Complex values are viewed as pairs
+of real values.
 """
 
 from __future__ import annotations
@@ -267,7 +268,7 @@ class ReferenceEngine(AbstractEngine):
     ) -> NDArray[Any]:
         _check_in_table(ids, table)
         if not len(bounds) or bounds[0] != 0 or bounds[-1] != len(ids) or (bounds[1:] < bounds[:-1]).any():
-            raise ValueError("bounds: expected them to ascend from 0 to the number of ids")
+            raise ValueError("bounds: expected ascending offsets from 0 to the number of ids")
         rows = table[ids] if weights is None else table[ids] * weights[:, None]
         sums = np.zeros((len(bounds) - 1, table.shape[1]), table.dtype)
         np.add.at(sums, np.arange(len(sums)).repeat(np.diff(bounds)), rows)  # `add.at` adds sequentially, in order.
@@ -330,7 +331,7 @@ def _check_merged(ids: NDArray[np.int64], table: Floats) -> None:
     """Raise unless the ids are in the table and strictly ascending."""
     _check_in_table(ids, table)
     if (ids[1:] <= ids[:-1]).any():
-        raise ValueError("indices: expected them to ascend without repeats")
+        raise ValueError("indices: expected strictly ascending ids")
 
 
 def _check_in_table(indices: NDArray[np.int64], table: NDArray[Any]) -> None:

@@ -43,7 +43,7 @@ def check_state(update: RowUpdate, table: NDArray[Any], state: Sequence[NDArray[
     if update.rule not in shapes:
         raise ValueError(f"rule: expected one of {', '.join(shapes)}, got {update.rule!r}")
     if (got := [array.shape for array in state]) != shapes[update.rule]:
-        raise ValueError(f"state: expected arrays of the shapes {shapes[update.rule]} for {update.rule}, got {got}")
+        raise ValueError(f"state: expected arrays with shapes {shapes[update.rule]} for {update.rule}, got {got}")
 
 
 def step_rows(

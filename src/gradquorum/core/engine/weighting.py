@@ -1,15 +1,16 @@
 """Reducers for the `Weighted` staleness policy, which gives less weight to gradients from earlier steps.
 
 A *reducer* sums and averages the gradients of one parameter, or *member*. It holds each gradient as a *block*. The
-reducers here wrap an engine's plain reducers, so they round as that engine does.
+reducers here wrap an engine's plain reducers, so they round as that engine does. A gradient from an earlier step is
+called *late*.
 
 The rows of a gradient are multiplied by its weight, as with ``"MEAN_BY_WEIGHT"``. The denominator depends on the
 reduction:
 
 * ``"SUM"`` has no denominator.
 * ``"MEAN"`` divides each row by the total weight of the gradients that touched it. That is the number of on-time
-  gradients plus the sum of the late gradients' weights. It is summed in float64, in the order of the blocks, and then
-  converted to the dtype of the rows' sums.
+  gradients plus the sum of the late gradients' weights. This total is computed in float64, in the order of the blocks,
+  and then converted to the dtype of the rows' sums.
 * ``"MEAN_BY_COUNT"`` divides by the total weight of all gradients, exactly like ``"MEAN_BY_WEIGHT"``.
 * ``"MEAN_BY_WEIGHT"`` works as usual, but each gradient's own weight is multiplied by its weight for being late.
 

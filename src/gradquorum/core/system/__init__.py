@@ -1,4 +1,4 @@
-"""The interface to the operating system. No other package checks which system it runs on.
+"""The interface to the operating system. No other part of gradquorum checks which system it runs on.
 
 Every module here can be imported on every system. The modules that share memory between processes work only on Linux:
 `memfd`, `growing`, `segments`, `board` and most of `pages`.

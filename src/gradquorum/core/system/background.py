@@ -1,4 +1,4 @@
-"""The library's background threads: one timer thread, and a pool that merges gradients for asynchronous calls.
+"""The library's background threads: one timer thread, and a thread pool that merges gradients for asynchronous calls.
 
 They are daemon threads, started on first use. A forked child starts its own threads.
 """

@@ -25,7 +25,7 @@ while question := os.read(0, 1):
         question = bytes(1)
     os.write(1, question)
 """
-"""The observer's program. It reads signal numbers, and answers 0 if it also got that signal, or else the number."""
+"""The observer's program. It answers each signal number with 0 if it also got that signal, and otherwise echoes it."""
 
 
 def wait_for(command: list[str], environment: dict[str, str]) -> int:
@@ -64,8 +64,8 @@ def _observer(numbers: list[signal.Signals]) -> Iterator[Callable[[int], int]]:
     """Yield a function that maps a received signal to 0 if the whole process group got it, or else to its number.
 
     A signal does not say whether it was sent to a process or to its group. So an idle observer process in our group
-    blocks these signals, and we ask it whether the signal is pending. The answer is the signal's number and not a flag,
-    because nested handlers may read each other's answers. Each handler then forwards the signal that it read.
+    blocks the signals in `numbers`, and we ask it whether the signal is pending. The answer is the signal's number and
+    not a flag, because nested handlers may read each other's answers. Each handler forwards the signal that it read.
     """
     import subprocess
 
@@ -103,7 +103,7 @@ def end_like(status: int) -> int:
     if status >= 0:
         return status
     number = -status
-    forbid_core_dumps()  # Our core dump would replace the program's.
+    forbid_core_dumps()  # Our core dump would overwrite the child's.
     if number != signal.SIGKILL:
         signal.signal(number, signal.SIG_DFL)
     signal.raise_signal(number)

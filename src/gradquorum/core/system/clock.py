@@ -9,7 +9,7 @@ import time
 from gradquorum.core.system.support import is_windows
 
 monotonic = functools.partial(time.perf_counter if is_windows() else time.monotonic)
-"""The monotonic clock, wrapped so that `freezegun` cannot find and freeze it; otherwise no deadline would ever pass.
+"""The monotonic clock. The wrapper hides it from `freezegun`, because no deadline would pass on a frozen clock.
 
 Windows uses `perf_counter`, because its `time.monotonic` ticks only every 16 ms before Python 3.13. That is too coarse
 to order the events of a round.

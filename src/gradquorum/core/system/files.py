@@ -55,7 +55,7 @@ def _when_free(path: str | os.PathLike[str], use: Callable[[], R]) -> R:
             if os.path.isdir(path):
                 raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), os.fspath(path)) from None
             if deadline.passed:
-                words = "it is protected, or another program has it open; close that, or use another path"
+                words = "the file is protected, or another program has it open; close that program, or use another path"
                 raise PermissionError(errno.EACCES, words, os.fspath(path)) from error
         time.sleep(_POLL_SECONDS)
 

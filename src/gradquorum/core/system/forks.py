@@ -1,7 +1,7 @@
 """Fork hooks, and detection of how this process was forked.
 
 A forked child normally gets its own copy of this library's shared memory (see `segments.py`). That is too slow for
-callers that fork often, such as PyTorch's `DataLoader`, so this module recognizes them by the call stack.
+callers that fork often, such as PyTorch's `DataLoader`, so this module recognizes those callers by the call stack.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Shared-memory arrays that grow without a copy, so that rows never move while another process reads them.
 
-The arrays are placed far apart in one sparse memory file. Only the used part of each array consumes memory. Keyed
-tables keep their rows and their index in these arrays.
+The arrays are placed far apart in one sparse in-memory file (a memfd). Only the used part of each array consumes
+memory. Keyed tables keep their rows and their index in these arrays.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class GrowingFile:
         self._arrays: dict[int, NDArray[Any]] = {}
         self._reserved: dict[int, int] = {}
         self._outgrown: dict[int, pages.Bytes] = {}
-        """Each region's old, smaller mapping. It is unmapped gradually, because doing so at once would stall a step."""
+        """Each region's old, smaller mapping. It is unmapped gradually, to avoid stalling a training step."""
         self._allowance = 4 * _STEP_BYTES
         """The bytes that may be reserved before the next call of `available_bytes`, which is slow."""
 
@@ -79,7 +79,7 @@ class GrowingFile:
             return pages.map_file(self._descriptor, (region + 1) * _REGION_BYTES, num_bytes)
         except ResourceExhaustedError:
             raise ResourceExhaustedError(
-                "a keyed table has no address space to grow (ulimit -v); nothing has changed"
+                "cannot grow a keyed table: out of address space (see ulimit -v); nothing has changed"
             ) from None
 
     def reserve(self, region: int, dtype: Any, row: tuple[int, ...], length: int) -> NDArray[Any]:
@@ -102,11 +102,11 @@ class GrowingFile:
                 if end - had > self._allowance:
                     self._allowance = min(available_bytes(), end - had + LARGE_BYTES)
                 if end > _REGION_BYTES or end - had > self._allowance:
-                    raise MemoryError("the machine or the container has none left")
+                    raise MemoryError("the machine or container is out of memory")
                 self._allocate(region, had, end)
             except (MemoryError, OSError) as error:
                 raise ResourceExhaustedError(
-                    f"a keyed table has no memory to grow by {end - had} bytes: {error}; nothing has changed. Evict "
+                    f"cannot grow a keyed table by {end - had} bytes: {error}; nothing has changed. Evict "
                     "ids with evict_after, admit fewer ids with admit_after, or spread the table over more machines",
                     needed_bytes=end - had,
                 ) from error

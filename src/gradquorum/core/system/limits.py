@@ -1,4 +1,4 @@
-"""The resource limits that `ulimit` sets. Windows has none, and no code that runs there calls these functions."""
+"""The resource limits that `ulimit` sets. Do not call these functions on Windows, which has no such limits."""
 
 from __future__ import annotations
 

@@ -94,5 +94,5 @@ class Condition(_GuardedLock):
     wait_for: Any = threading.Condition.wait_for
 
     def notify_all(self) -> None:
-        """Wake all waiters. There is no `notify`, because interrupting one can make the next wake no thread."""
+        """Wake all waiters. There is no `notify`: after an interrupted `notify`, the next call may wake no thread."""
         self._condition.notify_all()

@@ -11,9 +11,9 @@ _ZIP = b"PK\x03\x04"
 def is_loaded_checkpoint(address: int) -> bool:
     """Return whether an address is in a copy-on-write mapping made by safetensors or ``torch.load(mmap=True)``.
 
-    Memory that PyTorch did not allocate may have users that PyTorch cannot count, such as a NumPy array. These mappings
-    are an exception: only tensors refer to them, so a storage's use count shows whether it is shared. Outside Linux,
-    the result is always False.
+    Memory that PyTorch did not allocate may have references that PyTorch cannot count, such as a NumPy array. These
+    mappings are an exception: only tensors refer to them, so a storage's use count shows whether it is shared. Outside
+    Linux, the result is always False.
     """
     with contextlib.suppress(OSError):
         for line in Path("/proc/self/maps").read_bytes().splitlines():
@@ -22,5 +22,5 @@ def is_loaded_checkpoint(address: int) -> bool:
             if start <= address < end and rights == b"rw-p" and path and path[0].startswith(b"/"):
                 with open(path[0], "rb") as file:
                     head = file.read(10)
-                return head.startswith(_ZIP) or head[8:] == b'{"'  # In safetensors, JSON follows its length.
+                return head.startswith(_ZIP) or head[8:] == b'{"'  # safetensors: an 8-byte length, then JSON.
     return False

@@ -87,7 +87,7 @@ def _create_memfd(name: str) -> int:
 
     create = getattr(ctypes.CDLL(None, use_errno=True), "memfd_create", None)
     if create is None:
-        raise GradQuorumError("several processes need memfd_create, which requires glibc 2.27 or later")
+        raise GradQuorumError("sharing memory between processes needs memfd_create, which requires glibc 2.27 or later")
     descriptor: int = create(os.fsencode(name), _MEMFD_FLAGS)
     if descriptor < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
@@ -114,7 +114,7 @@ def _map(descriptor: int, num_bytes: int, flags: int) -> mmap.mmap:
     except (OSError, ValueError, OverflowError) as error:
         if isinstance(error, OSError) and error.errno == errno.EMFILE:  # Each mmap object duplicates the descriptor.
             raise no_descriptor("this process", error) from error
-        raise ResourceExhaustedError(f"no address space: {error}", needed_bytes=num_bytes) from error
+        raise ResourceExhaustedError(f"out of address space: {error}", needed_bytes=num_bytes) from error
 
 
 class MemoryFile:
@@ -145,8 +145,8 @@ class MemoryFile:
         # Compare with the limit and not with the free memory, because unwritten pages cost nothing.
         if num_bytes >= LARGE_BYTES and num_bytes > (limit := limit_bytes()):
             raise ResourceExhaustedError(
-                f"shape: expected a table that fits into the {limit} bytes of memory that this process may use, got "
-                f"one of {num_bytes}; make it smaller, or raise the container's or job's limit",
+                f"shape: the table needs {num_bytes} bytes, but this process may use at most {limit} bytes of memory; "
+                "make the table smaller, or raise the container's or job's memory limit",
                 needed_bytes=num_bytes,
             )
         name = f"gradquorum-{os.urandom(16).hex()}"  # `attach` verifies this unique name.
@@ -171,7 +171,7 @@ class MemoryFile:
         if descriptor < 0 or _name_of(f"/proc/self/fd/{descriptor}") != handle.name:
             if descriptor >= 0:
                 os.close(descriptor)
-            raise handle.lost(f"descriptor {handle.descriptor} of that process is another file")
+            raise handle.lost(f"descriptor {handle.descriptor} of that process now refers to another file")
         return cls(descriptor, handle.name, num_bytes, private)
 
     def handle(self) -> MemoryHandle:
@@ -182,14 +182,14 @@ class MemoryFile:
         """Run `call` under an exclusive lock across threads and processes. A process's exit releases the lock.
 
         Raises:
-            GradQuorumError: this thread is already inside this method.
+            GradQuorumError: this thread is already inside this method for the same memory.
             ResourceExhaustedError: this process can open no more files.
         """
         entry = self._name, threading.get_ident()
         if entry in _entered:
             raise GradQuorumError(
-                "shared_table: this write would wait for ever: it was made by a signal handler, or by `__array__` of "
-                "the values, during another write of the same thread; make it afterwards or in another thread"
+                "shared_table: this write would deadlock, because a signal handler or the values' `__array__` method "
+                "started it during another write in the same thread; write afterwards, or from another thread"
             )
         # Reopen the file each time: threads and forked children that share an open file would also share its flock.
         descriptor = _open(f"/proc/self/fd/{self._descriptor}")
@@ -225,8 +225,8 @@ class MemoryHandle(NamedTuple):
     def lost(self, reason: str | None) -> UnavailableError:
         """Return the error to raise when the memory cannot be found."""
         return UnavailableError(
-            f"shared_table: process {self.process}, which pickled the table, does not have it any more: {reason}. "
-            "Keep the table there until it has been unpickled"
+            f"shared_table: process {self.process}, which pickled the table, no longer has it: {reason}. "
+            "Keep the table alive in that process until it has been unpickled"
         )
 
 

@@ -1,7 +1,7 @@
 """The memory that this process may still use.
 
 Linux overcommits: an allocation succeeds even if memory is short, and the OOM killer later kills a process. So large
-allocations check here first. Windows fails an allocation that it cannot back, so we set no limit there.
+allocations check here first. Windows does not overcommit, so we set no limit there.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from gradquorum.core.system import huge_pages
 Bytes = NDArray[np.uint8]
 
 PIECE_BYTES = 1 << 22
-"""Memory is moved in pieces of this size, and each piece is freed before the next is copied."""
+"""The size of the pieces in which a mapping is copied, so that each piece can be freed before the next is copied."""
 HUGE_PAGE_BYTES = 1 << 21
 
 # Python does not define these Linux constants.
@@ -49,7 +49,7 @@ def _libc() -> ctypes.CDLL:
 def _checked(start: int) -> int:
     """Return the address that `mmap` or `mremap` returned, or raise if the call failed."""
     if start == -1:
-        raise ResourceExhaustedError(f"no address space (ulimit -v): {os.strerror(ctypes.get_errno())}")
+        raise ResourceExhaustedError(f"out of address space (see ulimit -v): {os.strerror(ctypes.get_errno())}")
     return start
 
 
@@ -95,7 +95,7 @@ def populate(memory: Bytes) -> None:
 
 
 def unpopulate(memory: Bytes) -> None:
-    """Undo `populate` for a shared mapping. The content stays, and an access maps it again."""
+    """Undo `populate` for a shared mapping. The content is kept, and the next access faults it in again."""
     _advise(memory, mmap.MADV_DONTNEED)
 
 
@@ -133,7 +133,8 @@ def prefer_huge(start: int, num_bytes: int) -> None:
 def reuse_freed_blocks() -> None:
     """Make glibc cache freed blocks of up to 32 MiB for reuse, unless the user has tuned malloc.
 
-    Otherwise glibc returns them to Linux, which must zero them again. With huge pages that can take half of a step.
+    Otherwise glibc returns them to Linux, which must zero them again. With huge pages, that can take half of a
+    training step.
     """
     is_tuned = any(name.startswith(("MALLOC_", "GLIBC_TUNABLES")) for name in os.environ)
     if not is_tuned and hasattr(_libc(), "mallopt"):
@@ -145,7 +146,7 @@ def protect(memory: Bytes, *, is_writable: bool) -> None:
     """Allow or forbid writes to a whole mapping. A forbidden write kills the process."""
     rights = mmap.PROT_READ | mmap.PROT_WRITE if is_writable else mmap.PROT_READ
     if _libc().mprotect(memory.ctypes.data, len(memory), rights):
-        raise OSError(ctypes.get_errno(), "mprotect has failed")
+        raise OSError(ctypes.get_errno(), "mprotect failed")
 
 
 def copy_on_write(memory: Bytes, descriptor: int) -> None:

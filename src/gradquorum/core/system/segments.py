@@ -64,7 +64,7 @@ class Segment:
         return offset
 
     def free(self, offset: int) -> None:
-        """Release an extent's memory. If a follower may read the extent, it is released only with the whole segment."""
+        """Release an extent's memory. If a follower may read the extent, keep it until the segment is freed."""
         if os.getpid() == self.handle.process:
             num_bytes = self._extents.pop(offset)
             if self not in _shared or not self._is_followed(offset):
@@ -99,7 +99,10 @@ class Segment:
         self._snapshot = None
 
     def make_private(self) -> None:
-        """Convert the segment to private memory at the same addresses, piece by piece. No other process may need it."""
+        """Convert the segment to private memory at the same addresses, piece by piece.
+
+        Call this only when no other process needs to share the segment anymore.
+        """
         with _lock:
             if self in _shared and self._extents:
                 self._move_to(pages.Replacement(self.memory))
@@ -177,7 +180,7 @@ def _before_fork() -> None:
     closed = [segment for segment in segments if segment._file is None]
     for segment in set(segments).difference(closed):
         segment._admit_follower()
-    for segment in closed:  # Without a descriptor, a child cannot remap these. They need no sharing anymore.
+    for segment in closed:  # A child cannot remap a segment without a descriptor, so make it private.
         segment.make_private()
 
 

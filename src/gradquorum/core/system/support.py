@@ -32,12 +32,12 @@ def require_keyed_tables() -> None:
 def require_ray() -> None:
     """Raise on Windows. macOS is allowed, because our Ray code uses nothing that macOS lacks."""
     if is_windows():
-        raise _needs_linux("gradquorum's parts on Ray need", "use threads and the local target")
+        raise _needs_linux("gradquorum's Ray features need", "use threads and the local target")
 
 
 def how_to_compile() -> str:
     """Return the instructions for building the native engine on this system."""
-    again = "run in gradquorum's folder: pip install --force-reinstall --no-deps --no-cache-dir ."
+    again = "run this in gradquorum's source folder: pip install --force-reinstall --no-deps --no-cache-dir ."
     if is_windows():
         return f"install MinGW-w64's g++ (MSVC cannot build it), put it on the PATH, set CXX=g++, and {again}"
     if sys.platform == "darwin":

@@ -22,10 +22,10 @@ class Daemon(threading.Thread):
     def start(self) -> None:
         """Start the thread.
 
-        If a signal handler raises meanwhile, as with KeyboardInterrupt, that exception propagates. The thread may still
-        have started.
+        If a signal handler raises meanwhile, as with KeyboardInterrupt, that exception propagates. The thread may have
+        started anyway.
         """
-        # A forked child has a new lock, so look it up each time.
+        # This lock guards `threading`'s list of threads. A forked child has a new one, so look it up each time.
         registry_lock = vars(threading).get("_active_limbo_lock") or new_rlock()
         handled, was_held = sys.exception(), registry_lock._is_owned()
         try:
