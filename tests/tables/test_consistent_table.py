@@ -196,7 +196,7 @@ def test_write_from_within_a_write_of_the_same_thread_is_rejected_not_waited_for
 
     table = gq.shared_table((3, 2), "float32", consistent=True)
     same = again(table)
-    with pytest.raises(gq.GradQuorumError, match="wait for ever"):
+    with pytest.raises(gq.GradQuorumError, match="this write would deadlock"):
         table[0] = Values()
     same[2] = 3.0
     np.testing.assert_array_equal(table[...], [[0, 0], [0, 0], [3, 3]])
