@@ -110,7 +110,7 @@ def test_top_shows_and_the_server_logs_a_failed_save_and_a_round_that_was_not_re
         with pytest.raises(gq.GradQuorumError, match="could not be saved"):
             acc.take_grad(1)
         assert "'emb' could not be saved" in caplog.text
-        assert "emb: SAVES FAIL (1 so far): the round 'emb' could not be saved" in screen()
+        assert "emb: SAVES FAIL (1 so far): the accumulator 'emb' could not be saved" in screen()
         (tmp_path / "away").rename(folder)
         acc.take_grad(1)
         (folder / "broken.safetensors").unlink()

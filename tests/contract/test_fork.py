@@ -30,7 +30,7 @@ if child == 0:
             call()
             status = 10 + number
         except gq.ClosedError as error:
-            if "forked child" not in str(error) or "round of a Server" not in str(error):
+            if "forked child" not in str(error) or "target=gradquorum.Server()" not in str(error):
                 status = 30
     mine = gq.SparseConditionalAccumulator("float64", (5, 1), engine=sys.argv[1], shared_name="s")
     late = mine.submit_take(1)

@@ -208,7 +208,7 @@ def test_batch_that_kills_three_workers_is_named(pool, group):
 
 
 def test_timeout_names_the_batch_and_frees_the_workers(pool, group):
-    with pytest.raises(gq.DeadlineExceededError, match=r"after 0.1 s: it waits for batch 0 "):
+    with pytest.raises(gq.DeadlineExceededError, match=r"after 0.1 s while waiting for batch 0 "):
         rows_of(pool, group, lambda batch: time.sleep(1000), range(3), timeout=0.1)
     assert rows_of(pool, group, one_row, range(3)) == [[0, 1, 2]]
 
@@ -299,10 +299,10 @@ def test_workers_get_the_key_of_a_server():
 @pytest.mark.parametrize(
     ("gradient_of", "batches", "options", "words"),
     [
-        (one_row, [0, threading.Lock()], {}, "batch 1: expected something that can be pickled"),
-        (threading.Lock().acquire, [0], {}, "gradient_of: expected something that can be pickled"),
-        (lambda batch: ({}, threading.Lock()), [0], {}, "the output of gradient_of: expected something"),
-        (lambda batch: 3.0, [0], {}, "expected it to return a mapping"),
+        (one_row, [0, threading.Lock()], {}, "batch 1: cannot be pickled"),
+        (threading.Lock().acquire, [0], {}, "gradient_of: cannot be pickled"),
+        (lambda batch: ({}, threading.Lock()), [0], {}, "the output of gradient_of: cannot be pickled"),
+        (lambda batch: 3.0, [0], {}, "must return a mapping"),
         (one_row, [50], {}, "emb: "),
         (None, [0], {}, "gradient_of: expected a function"),
         (one_row, 5, {}, "batches: expected an iterable"),
@@ -320,7 +320,7 @@ def test_bad_loop_is_rejected_and_leaves_no_gradient(pool, group, gradient_of, b
 def test_module_that_workers_cannot_import_is_named(pool, monkeypatch):
     monkeypatch.setitem(sys.modules, "only_here", module := types.ModuleType("only_here"))
     exec("def gradient_of(batch): return {}", vars(module))
-    with pytest.raises(gq.InvalidArgumentError, match=r"workers can import, got ModuleNotFoundError: .*only_here"):
+    with pytest.raises(gq.InvalidArgumentError, match=r"cannot import your code: ModuleNotFoundError: .*only_here"):
         next(pool.apply(module.gradient_of, [0]))
 
 
@@ -332,7 +332,7 @@ def test_module_that_starts_a_pool_when_a_worker_imports_it_is_rejected(pool, mo
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setitem(sys.modules, "trains_at_once", module := types.ModuleType("trains_at_once"))
     exec(code, vars(module))
-    with pytest.raises(gq.InvalidArgumentError, match=r"inside a worker of another.*__name__"):
+    with pytest.raises(gq.InvalidArgumentError, match=r"inside another pool's worker.*__name__"):
         next(pool.apply(module.gradient_of, [0]))
 
 
@@ -350,7 +350,7 @@ def test_modules_of_the_user_have_the_chiefs_command_line_and_settings(pool, tmp
 
 def test_second_loop_while_one_is_open_is_rejected(pool, group):
     for step in pool.apply(one_row, range(3)):
-        with pytest.raises(gq.InvalidArgumentError, match="one loop of a pool at a time"):
+        with pytest.raises(gq.InvalidArgumentError, match="a pool runs one loop at a time"):
             pool.apply(one_row, range(3))
         assert group.take(step.num_batches).num_gradients == 3
 
@@ -363,7 +363,7 @@ def test_second_loop_while_one_is_open_is_rejected(pool, group):
         ({"target": None}, {}, "got a local one"),
         ({}, {"num_workers": -1}, "num_workers: expected 0 or more"),
         ({}, {"batches_per_step": 0}, "batches_per_step: expected 1 or more"),
-        ({}, {"worker_options": {"num_cpus": 1}}, "with a target on Ray"),
+        ({}, {"worker_options": {"num_cpus": 1}}, "requires a Ray target"),
     ],
 )
 def test_bad_pool_is_rejected(server, options, arguments, words):

@@ -178,7 +178,7 @@ class Dispatcher:
             raise _StepFailed(errors[0])
         # Check for hangs only if no event arrived, because a slow worker's answer may be the next event.
         for worker in () if events else self._schedule.hung(self._clock()):
-            _logger.warning("worker %d of the pool is not responding and will be replaced", worker)
+            _logger.warning("worker %d of the pool hangs, and is replaced", worker)
             self._replace(worker)
             self._schedule.replaced(worker, has_died=False)
 
@@ -233,7 +233,7 @@ class Dispatcher:
     def _handle_death(self, worker: int, plan: Plan | None) -> UnavailableError | None:
         """Replace a dead worker. Return an error if too many workers have died."""
         ending = self._replace(worker)
-        _logger.warning("worker %d of the pool died (%s) and was replaced", worker, ending)
+        _logger.warning("worker %d of the pool has died (%s), and is replaced", worker, ending)
         match self._schedule.replaced(worker, has_died=True):
             case Death(slot) if plan is not None:
                 what = "during startup" if slot is None else f"on {plan.describe(slot)}"

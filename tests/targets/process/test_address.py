@@ -41,7 +41,7 @@ def test_server_without_an_address_expect_one_also_where_temporary_files_have_lo
 
 def test_server_below_a_folder_that_is_not_there_expect_which_one_and_what_to_do(tmp_path):
     folder = tmp_path / "a" / "b"
-    with pytest.raises(gq.InvalidArgumentError, match=f"the folder {folder} is not there.*mkdir -p {folder}"):
+    with pytest.raises(gq.InvalidArgumentError, match=f"the folder {folder} does not exist.*mkdir -p {folder}"):
         gq.Server(folder / "server")
     assert not list(tmp_path.iterdir())
 
@@ -89,7 +89,7 @@ def test_address_in_the_home_folder_is_found_by_all(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(("key", "got"), [("secret", "got str"), (b"", "got b''")])
 def test_key_that_is_none_expect_its_type_and_never_the_key(tmp_path, key, got):
-    with pytest.raises(gq.InvalidArgumentError, match=f"authkey: expected bytes.*{got}$") as caught:
+    with pytest.raises(gq.InvalidArgumentError, match=f"authkey: expected non-empty bytes.*{got}$") as caught:
         gq.Server(tmp_path / "server", authkey=key)
     assert "secret" not in str(caught.value)
 
@@ -109,19 +109,19 @@ def test_connect_with_a_wrong_key_is_rejected_also_when_connected_and_changes_no
 
 
 def test_attach_without_a_target_expect_what_to_give():
-    with pytest.raises(gq.InvalidArgumentError, match=r"no such round.*target=.*gradquorum\.connect"):
+    with pytest.raises(gq.InvalidArgumentError, match=r"no open accumulator.*target=.*gradquorum\.connect"):
         gq.attach("nothing of that name")
 
 
 def test_attach_to_a_round_that_nobody_kept_expect_why_it_is_gone():
     with gq.Server() as server:
         server.accumulator("float32", (5, 1), "emb")
-        with pytest.raises(gq.InvalidArgumentError, match="a round ends with its last accumulator or group"):
+        with pytest.raises(gq.InvalidArgumentError, match="is removed when its last handle is closed"):
             gq.attach("emb", server.address)
 
 
 def test_target_that_is_a_name_expect_an_absolute_path():
-    with pytest.raises(gq.InvalidArgumentError, match=r"a path with a '/' in it.*write './server'.*got 'server'"):
+    with pytest.raises(gq.InvalidArgumentError, match=r"a path that contains '/'.*pass './server'.*got 'server'"):
         gq.SparseConditionalAccumulator("float32", (5, 1), "emb", target="server")
 
 
@@ -135,7 +135,7 @@ def test_address_that_is_no_path_is_rejected_by_all_that_take_one(address):
 @pytest.mark.parametrize("url", ["grpc://localhost:2222", "tcp://10.0.0.1:80/server"])
 def test_address_that_is_a_url_is_rejected_by_all_that_take_one_and_told_what_is_for_several_machines(url):
     for call in (gq.Server, gq.connect, lambda target: gq.attach("emb", target)):
-        with pytest.raises(gq.InvalidArgumentError, match=f"got the URL '{url}'.*give target='ray'"):
+        with pytest.raises(gq.InvalidArgumentError, match=f"got the URL '{url}'.*pass target='ray'"):
             call(url)
 
 
@@ -223,7 +223,7 @@ def test_file_of_others_in_the_place_of_the_key_is_rejected_and_stays(tmp_path, 
     key = tmp_path / "server.key"
     key.write_bytes(content)
     key.chmod(0o640)
-    with pytest.raises(gq.InvalidArgumentError, match="expected no file of others at"):
+    with pytest.raises(gq.InvalidArgumentError, match="key file would overwrite .* an unrelated file"):
         gq.Server(tmp_path / "server")
     assert (key.read_bytes(), stat.S_IMODE(key.stat().st_mode)) == (content, 0o640)
 
@@ -270,5 +270,5 @@ def test_server_of_another_user_gets_nothing_unless_its_key_was_given(tmp_path, 
 def test_key_file_that_another_user_has_made_is_not_used(tmp_path, monkeypatch):
     (tmp_path / "server.key").touch()
     monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
-    with pytest.raises(gq.InvalidArgumentError, match="expected no file of others"):
+    with pytest.raises(gq.InvalidArgumentError, match="key file would overwrite"):
         gq.Server(tmp_path / "server")

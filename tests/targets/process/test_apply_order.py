@@ -135,7 +135,7 @@ def test_worker_whose_name_no_server_reads_is_told_so_and_nothing_has_changed(se
             lambda worker: acc.last_sequence(worker),
             lambda worker: acc.worker(worker),
         ):
-            with pytest.raises(gq.InvalidArgumentError, match=r"workers of at most .* bytes.*shorter"):
+            with pytest.raises(gq.InvalidArgumentError, match=r"at most .* bytes per name or worker.*shorter"):
                 call("w" * num_bytes)
         longest = "w" * (messages.MAX_TEXT_BYTES - 1)  # a byte says that it is a text
         assert acc.apply_grad(ids, rows, worker=longest)
@@ -159,6 +159,6 @@ def test_group_of_more_members_than_a_server_reads_is_rejected_and_the_session_c
 
 def test_round_whose_name_no_server_reads_is_rejected_and_the_session_continues(server):
     with gq.SparseConditionalAccumulator("float32", target=server.address) as acc:
-        with pytest.raises(gq.InvalidArgumentError, match="expected names and workers of at most 262144 bytes"):
+        with pytest.raises(gq.InvalidArgumentError, match="at most 262144 bytes per name or worker"):
             gq.attach("n" * (messages.MAX_TEXT_BYTES + 1), server.address)
         assert acc.num_accumulated() == 0

@@ -70,7 +70,7 @@ def test_file_that_was_unusable_is_used_when_it_is_whole_again(folder):
     whole = file.read_bytes()
     file.write_bytes(whole[:-1])
     with serving(folder) as server:
-        with pytest.raises(gq.InvalidArgumentError, match="does not fit"):
+        with pytest.raises(gq.InvalidArgumentError, match="cannot be loaded"):
             gq.attach("emb", server)
         file.write_bytes(whole)
         assert gq.attach("emb", server).num_accumulated() == 1
@@ -86,7 +86,7 @@ def test_spec_of_a_file_that_can_be_of_no_round_is_rejected(folder, spec):
     file = folder / "emb.safetensors"
     checkpoints.write_checkpoint(file, read_checkpoint(file), spec=spec)
     with serving(folder) as server:
-        with pytest.raises(gq.InvalidArgumentError, match=r"emb\.safetensors does not fit"):
+        with pytest.raises(gq.InvalidArgumentError, match=r"emb\.safetensors cannot be loaded"):
             gq.attach("emb", server)
         assert sparse(server).num_accumulated() == 1  # the state is whole
 
@@ -235,7 +235,7 @@ def test_any_name_makes_a_file_in_the_folder(folder, name):
 def test_name_that_makes_no_file_name_is_rejected(folder):
     with serving(folder) as server:
         for name in ("x" * 244, "ж" * 41):
-            with pytest.raises(gq.InvalidArgumentError, match="file name of at most"):
+            with pytest.raises(gq.InvalidArgumentError, match="file name would have .* at most 255 bytes"):
                 sparse(server, name)
         accept(sparse(server, "x" * 243), [0], [1.0])
     assert files(folder) == ["x" * 243 + ".safetensors"]
@@ -252,9 +252,9 @@ def test_two_servers_do_not_share_a_folder(folder):
 
 def test_folder_that_cannot_be_is_rejected(tmp_path):
     (tmp_path / "file").write_text("")
-    with pytest.raises(gq.InvalidArgumentError, match="checkpoint: expected a directory"):
+    with pytest.raises(gq.InvalidArgumentError, match="checkpoint: cannot create or write to"):
         gq.Server(tmp_path / "server", checkpoint=tmp_path / "file")
-    with pytest.raises(gq.InvalidArgumentError, match="checkpoint: expected a directory"):
+    with pytest.raises(gq.InvalidArgumentError, match="checkpoint: cannot create or write to"):
         gq.Server(tmp_path / "server", checkpoint="\0")
     for what in (3, "", b"kept"):
         with pytest.raises(gq.InvalidArgumentError, match="checkpoint: expected the path"):
@@ -373,7 +373,7 @@ def test_round_whose_file_cannot_be_removed_stays_open_and_kept(folder, monkeypa
             accept(remote, [0], [1.0])
             with monkeypatch.context() as patch:
                 patch.setattr(checkpoint_folder, "sync_folder", fail)  # the file is gone by then
-                with pytest.raises(gq.GradQuorumError, match="cannot be removed, and so its round is not closed"):
+                with pytest.raises(gq.GradQuorumError, match="cannot be removed, so its accumulator stays open"):
                     acc.close(for_all=True)
             assert not acc.closed
             accept(remote, [0], [1.0])
@@ -459,7 +459,7 @@ def test_folder_in_which_nothing_can_be_written_is_rejected_at_the_start(folder,
 
     opened = os.open
     monkeypatch.setattr(os, "open", refuse)
-    with pytest.raises(gq.InvalidArgumentError, match="expected a directory that can be made and written to"):
+    with pytest.raises(gq.InvalidArgumentError, match="cannot create or write to the directory"):
         gq.Server(checkpoint=folder)
 
 

@@ -78,7 +78,8 @@ def test_round_that_calls_a_function_comes_back_when_that_function_is_brought(fo
     with caplog.at_level(logging.ERROR, "gradquorum"), serving(folder) as server:
         assert "'emb' is not restored" in caplog.text
         with pytest.raises(
-            gq.InvalidArgumentError, match=r"emb\.safetensors does not fit.*Use the spec it was saved with.*not in it"
+            gq.InvalidArgumentError,
+            match=r"emb\.safetensors cannot be loaded.*Use the spec it was saved with.*does not contain the acc",
         ):
             gq.attach("emb", server)
         assert made(server).num_accumulated() == 1

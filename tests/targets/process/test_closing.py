@@ -165,7 +165,7 @@ def test_pickled_handle_of_a_closed_round_is_closed_and_makes_none(server, here)
     acc.close(for_all=True)
     with pytest.raises(gq.ClosedError, match="has been closed"):
         pickle.loads(pickled)
-    with pytest.raises(gq.InvalidArgumentError, match="no such round"):
+    with pytest.raises(gq.InvalidArgumentError, match="no open accumulator with that name"):
         gq.attach(f"pickled {here}", server.address)
 
 
@@ -174,7 +174,7 @@ def test_pickled_handle_at_a_new_server_is_closed(tmp_path):
     with gq.Server(path) as server:
         pickled = pickle.dumps(sparse(server.address))
     with gq.Server(path) as server:
-        with pytest.raises(gq.ClosedError, match="never at this server"):
+        with pytest.raises(gq.ClosedError, match="never existed on this server"):
             pickle.loads(pickled)
         assert sparse(server.address).num_accumulated() == 0
 

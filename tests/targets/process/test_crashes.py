@@ -107,7 +107,7 @@ def test_round_on_its_way_comes_again_whole_and_alone_with_its_step(folder, run_
         assert take.result().step == 6
     with serving(then) as server, caplog.at_level(logging.WARNING, "gradquorum"):
         again = sparse(server)
-        assert "may have arrived" in caplog.text
+        assert "may already have been delivered" in caplog.text
         accept(again, [0], [5.0], worker="b", sequence=0)
         assert apply(again, [0], [1.0], worker="a", sequence=0).status is DUPLICATE
         taken = again.take_grad(1)
@@ -195,12 +195,12 @@ def test_server_saves_nothing_to_a_folder_that_took_the_place_of_its_own(folder)
         accept(acc, [0], [1.0])
         shutil.rmtree(folder)
         with serving(folder, every=0) as other:
-            with pytest.raises(gq.UnavailableError, match="another folder in its place"):
+            with pytest.raises(gq.UnavailableError, match="replaced with another folder"):
                 apply(acc, [1], [1.0])
             accept(sparse(other), [7], [1.0])
             with after_a_crash_now(folder) as restored:
                 assert_rows(sparse(restored).take_grad(1), [7], [1.0])
-        with pytest.raises(gq.GradQuorumError, match="another folder in its place"):
+        with pytest.raises(gq.GradQuorumError, match="replaced with another folder"):
             server.close()
 
 

@@ -66,7 +66,8 @@ def test_round_of_a_killed_taker_outlives_the_last_worker(tmp_path):
 
 def test_gradients_that_go_with_a_handle_that_nobody_closed_are_logged(server, caplog):
     accept(sparse(server.address, shared_name="dropped"), [0], ROWS[:1])
-    wait_until(lambda: "1 gradients were discarded: the round 'dropped' ended" in caplog.text, "a line in the log")
+    logged = "1 gradients were discarded: the last handle on the accumulator 'dropped' was dropped"
+    wait_until(lambda: logged in caplog.text, "a line in the log")
 
 
 def test_round_that_arrived_without_the_server_knowing_is_logged_and_is_what_the_next_take_gets(
@@ -85,7 +86,7 @@ def test_round_that_arrived_without_the_server_knowing_is_logged_and_is_what_the
 
     monkeypatch.setattr(session.Client, "send", breaking)
     np.testing.assert_array_equal(acc.take_grad(1).values, ROWS[:1])
-    assert "a round has arrived, but its server may not know" in caplog.text
+    assert "could not acknowledge the merged gradients" in caplog.text
     monkeypatch.undo()
     again = sparse(server.address, shared_name=name)
     np.testing.assert_array_equal(again.take_grad(1, timeout=TIMEOUT).values, ROWS[:1])

@@ -84,7 +84,7 @@ def test_close_by_a_thread_of_the_server_says_what_it_discards(acc, server, monk
         assert in_its_thread(monkeypatch, acc, acc.close) == 0
         wait_until(lambda: "1 gradients were discarded" in caplog.text, "the close")
     assert acc.closed
-    with pytest.raises(gq.InvalidArgumentError, match="no such round"):
+    with pytest.raises(gq.InvalidArgumentError, match="no open accumulator with that name"):
         gq.attach("emb", server.address)
 
 

@@ -40,7 +40,7 @@ def test_cores_that_no_thread_uses_are_warned_of(ray_pool, monkeypatch, caplog, 
     members = {"emb": gq.SparseSpec("float32", (50, 4), "SUM")}
     with ray_pool.used(), gq.AccumulatorGroup(members, target="ray", order="worker", max_per_worker=1) as group:
         gq.WorkerPool(group, 1, threads_per_worker=num_threads, worker_options={"num_cpus": num_cpus}).close()
-    assert ("give threads_per_worker=4" in caplog.text) == warns
+    assert ("pass threads_per_worker=4" in caplog.text) == warns
 
 
 def test_result_is_bitwise_identical_to_one_process_although_a_worker_dies(ray_cluster, tmp_path):

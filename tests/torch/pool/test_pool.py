@@ -516,7 +516,7 @@ OUTSIDE = nn.Linear(1, 1)
         ),
         (lambda model, ids: (loss := model(ids), loss.backward(retain_graph=True)), BATCHES[0], "delete its backward"),
         (call, torch.ones(2, requires_grad=True), "batch 0: expected only the model's parameters"),
-        (call, (one for one in ()), "batch 0: expected something that can be pickled"),
+        (call, (one for one in ()), "batch 0: cannot be pickled"),
     ],
 )
 def test_bad_loss_or_batch_is_rejected_and_the_model_is_as_it_was(pool_for, loss_of, batch, words):

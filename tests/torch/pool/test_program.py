@@ -56,7 +56,7 @@ def test_devices_a_teacher_and_the_model_itself_in_a_module_are_the_chiefs(files
                 setup.optimizer.step()
             setup.scheduler.step()
         exec("def validate(model=model): pass", vars(setup))
-        with pytest.warns(UserWarning, match=r"setup\.validate .* holds the pool's model"):
+        with pytest.warns(UserWarning, match=r"setup\.validate .* refers to the pool's model"):
             list(pool.backward(setup.loss_of, [ids], timeout=TIMEOUT))
 
 
