@@ -31,8 +31,8 @@ Hook = Callable[..., object]
 
 def _missing(name: str, needed_by: str) -> ImportError:
     return ImportError(
-        f"{needed_by}: expected a PyTorch that has {name}, got {torch.__version__}, which lacks it; upgrade "
-        "gradquorum, or install an earlier PyTorch"
+        f"{needed_by}: PyTorch {torch.__version__} lacks the required {name}; upgrade gradquorum, or install an "
+        "earlier PyTorch"
     )
 
 
@@ -97,7 +97,7 @@ STATE_DICT_CODE = _function("nn.Module._save_to_state_dict", "sparsify").__code_
 _use_count = _function("_C._storage_Use_Count", "sparsify, and moving a table in pieces")
 _handle_of = _attribute("_cdata", "sparsify, and moving a table in pieces")
 _READS_USE_COUNT = not hasattr(torch._C, "_storage_Use_Count") and torch.__version__.startswith("2.6.")  # noqa: SLF001
-"""PyTorch 2.6 without CUDA lacks that function. In its storage objects, the count follows the vtable pointer."""
+"""PyTorch 2.6 without CUDA lacks `_storage_Use_Count`. Its storage objects hold the count after the vtable pointer."""
 
 
 def num_users(tensor: Tensor) -> int:
@@ -278,7 +278,7 @@ def script_loader() -> Callable[[IO[bytes]], object]:
 # torch.compile
 
 COMPILED_CALL = "_compiled_call_impl"
-"""The attribute that `Module.compile` sets and pickle omits. If renamed, a pool's workers run uncompiled."""
+"""The attribute that `Module.compile` sets and pickle omits. If PyTorch renames it, a pool's workers run uncompiled."""
 _COMPILING = "torch.compile in a pool"
 _COMPILER_MODULE = "torch._dynamo.eval_frame"
 _original_of = _attribute("_torchdynamo_orig_callable", _COMPILING)

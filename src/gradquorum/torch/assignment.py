@@ -21,8 +21,8 @@ def assign_grads(parameters: Any, gradients: Any) -> None:
     """Put merged gradients into the `.grad` of their parameters, replacing the current values.
 
     `SparseAdam`, `SGD` and `Adagrad` can then step as after a backward pass. Sparse gradients stay sparse. A parameter
-    gets None if it is frozen or if no worker submitted a gradient for it, so that momentum and weight decay do not
-    change it.
+    gets None if it does not require a gradient, or if no worker submitted a gradient for it, so that momentum and
+    weight decay do not change it.
 
     Args:
         parameters: a parameter, or a mapping of parameters by name, such as `dict(model.named_parameters())`.
@@ -61,7 +61,7 @@ def assign_grads(parameters: Any, gradients: Any) -> None:
         parameters = renamed(parameters, gradients)
     unknown = [name for name in gradients if name not in parameters]
     if unknown:
-        raise InvalidArgumentError(f"gradients: expected names among those of the parameters, got {unknown[0]!r}")
+        raise InvalidArgumentError(f"gradients: there is no parameter named {unknown[0]!r}")
     untouched = gradients.untouched if isinstance(gradients, GroupGradient) else ()
     assigned = {}
     for name, grad in gradients.items():
@@ -88,8 +88,7 @@ def _translate_errors(name: str) -> Iterator[None]:
     except (RuntimeError, TypeError, ValueError) as error:
         why = str(error).split("\n")[0].split(". ")[0].rstrip(".")
         raise InvalidArgumentError(
-            f"{name}: expected a gradient that PyTorch takes as the .grad of its parameter, got one that it rejects: "
-            f"{why}. No .grad has changed"
+            f"{name}: PyTorch rejects this gradient as the parameter's .grad: {why}. No .grad has changed"
         ) from error
 
 
@@ -136,7 +135,10 @@ def _check_coalesced(name: str, gradient: IndexedSlices, size: tuple[int, ...]) 
     """Check that the ids are ascending and unique, and that the rows fit `size`. ``size[0] == -1`` allows any id."""
     indices, values, shape = gradient.indices, gradient.values, gradient.dense_shape
     if not isinstance(indices, np.ndarray) or not isinstance(values, np.ndarray) or indices.dtype != np.int64:
-        raise InvalidArgumentError(f"{name}: expected the arrays that a take returns, got others; apply them first")
+        raise InvalidArgumentError(
+            f"{name}: expected NumPy arrays with int64 ids, as take_grad returns them; pass other gradients through an "
+            "accumulator first"
+        )
     rows = size[0] if size else 0
     got = (-1, *values.shape[1:]) if shape is None else tuple(int(dim) for dim in shape)
     if got not in ((-1, *size[1:]), size) or values.shape != (len(indices), *size[1:]):
@@ -146,6 +148,6 @@ def _check_coalesced(name: str, gradient: IndexedSlices, size: tuple[int, ...]) 
     is_inside = rows < 0 or not len(indices) or (indices[0] >= 0 and indices[-1] < rows)
     if not (is_inside and (indices[1:] > indices[:-1]).all()):
         raise InvalidArgumentError(
-            f"{name}: expected ids that ascend without repeats, as a take returns them"
-            f"{'' if rows < 0 else f', from 0 to {rows - 1}'}; got {indices[0]} to {indices[-1]}"
+            f"{name}: expected unique ids in ascending order, as take_grad returns "
+            f"them{'' if rows < 0 else f', from 0 to {rows - 1}'}; got {indices[0]} to {indices[-1]}"
         )

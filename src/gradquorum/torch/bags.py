@@ -41,7 +41,7 @@ class Bags(NamedTuple):
         return Bags(owners, groups.bounds, _select_weights(self.weights, groups.order))
 
     def divisors(self, like: Any) -> Any:
-        """Return the divisors that turn the sums into means, `[bags, 1]`."""
+        """Return the divisors that turn the sums into means, with the shape `[bags, 1]` and the dtype of `like`."""
         assert self.bounds is not None
         return torch.from_numpy(np.maximum(np.diff(self.bounds), 1)[:, None]).to(like.dtype)
 

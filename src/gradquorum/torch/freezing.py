@@ -84,8 +84,8 @@ def _check_has_values(usage: Usage) -> None:
     weight = usage.weight
     if weight.is_meta:
         raise InvalidArgumentError(
-            f"model: {usage.name}: expected values, got a parameter on meta; freeze the model while its pool is open, "
-            "or load a checkpoint into one on the CPU"
+            f"model: {usage.name}: this parameter is on the meta device and has no values; freeze the model while its "
+            "pool is open, or load a checkpoint into a model on the CPU"
         )
     if isinstance(weight, MemberWeight) and not isinstance(weight, (KeyedWeight, ShardedWeight)):
         raise InvalidArgumentError(
@@ -100,8 +100,8 @@ def _keyed_owners(usage: Usage) -> list[AbstractKeyedEmbedding]:
     for module, attribute in usage.owners:
         if not isinstance(module, AbstractKeyedEmbedding) or attribute != "weight":
             raise InvalidArgumentError(
-                f"model: {usage.name}: expected a keyed table only as the weight of keyed embeddings, got it as "
-                f"{type(module).__name__}.{attribute}; keep the embedding there, and not its weight"
+                f"model: {usage.name}: only a keyed embedding may hold the weight of a keyed table, but it is also "
+                f"stored as {type(module).__name__}.{attribute}; store the embedding module there instead of its weight"
             )
         owners.append(module)
     return owners

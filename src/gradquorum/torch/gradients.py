@@ -37,7 +37,7 @@ _Tensor, _Parameter = torch.Tensor, torch.nn.Parameter
 _sparse_coo_tensor = torch.sparse_coo_tensor
 """An alias for speed: `torch` defines `__getattr__`, which makes each attribute lookup cost as much as a call."""
 _CPU = torch.device("cpu")
-"""Given explicitly, as a sparse tensor would otherwise go to the user's default device."""
+"""The device is passed explicitly, because a sparse tensor would otherwise go to the user's default device."""
 
 
 def apply_grad(accumulator: Any, parameter_or_grad: Any, **options: Any) -> ApplyReceipt:
@@ -81,7 +81,7 @@ def apply_grad(accumulator: Any, parameter_or_grad: Any, **options: Any) -> Appl
         and grad.shape == member.shape
         and not grad.requires_grad  # Otherwise it may be a sparse parameter, not a gradient.
     ):
-        # Fast path. The values of a sparse tensor carry no autograd, and neither a conjugate nor a negative bit.
+        # Fast path. A sparse tensor's `_values()` are detached and have no conjugate or negative bit to resolve.
         try:
             memory = coo_memory(grad._indices(), grad._values(), member.dtype.char)
         except RuntimeError:  # The gradient is not sparse.
@@ -104,8 +104,8 @@ def apply_grad(accumulator: Any, parameter_or_grad: Any, **options: Any) -> Appl
         frozen = is_one and not parameter_or_grad.requires_grad
         remedy = "it is frozen (`requires_grad` is False)" if frozen else "call backward()"
         if not is_one:
-            remedy += ". A worker whose batch is empty applies {}"
-        raise InvalidArgumentError(f"grad: expected a parameter with a gradient, got one without; {remedy}")
+            remedy += ". If a worker's batch is empty, pass {}"
+        raise InvalidArgumentError(f"grad: the parameter has no gradient; {remedy}")
     return offer(accumulator, found["grad"] if is_one else found, options)
 
 
@@ -201,11 +201,9 @@ def _check_device(device: Any) -> Any:
     except (RuntimeError, AssertionError, TypeError, ValueError, NotImplementedError) as error:
         # PyTorch has no dedicated error for this. Without CUDA, it even raises an AssertionError.
         why = str(error).split("\n")[0].split(". ")[0].rstrip(".")
-        raise InvalidArgumentError(
-            f"device: expected one that this machine has, got {device!r}: {why}. Nothing has been taken"
-        ) from error
+        raise InvalidArgumentError(f"device: {device!r} is not available: {why}. No gradient has been taken") from error
     if checked.type == "meta":
-        raise InvalidArgumentError("device: expected one with memory, got 'meta'. Nothing has been taken")
+        raise InvalidArgumentError("device: the meta device cannot hold values. No gradient has been taken")
     return checked
 
 
@@ -236,8 +234,8 @@ def _as_any_tensor(name: str, spec: SparseSpec | DenseSpec, member: Any, device:
         size = (rows, *values.shape[1:])
         if max(rows, math.prod(size)) > MAX_INT64:  # PyTorch also counts the elements that are not stored.
             raise InvalidArgumentError(
-                f"{name or 'shape'}: expected a table of up to {MAX_INT64} elements, as a tensor holds no more, got "
-                f"{list(size)}. The round is kept for the next take; the accumulator's own take returns it as arrays"
+                f"{name or 'shape'}: the shape {list(size)} exceeds a tensor's limit of {MAX_INT64} elements. The "
+                "gradients are kept; call the accumulator's own take_grad (or a group's take) to get them as arrays"
             )
         tensor = as_sparse(indices, as_tensor(values), size)
     return tensor if device is None else tensor.to(device)

@@ -71,9 +71,9 @@ def module_specs(module: torch.nn.Module, reduction_type: Reduction = "MEAN") ->
     """Return the `AccumulatorGroup` member specs for a module's gradients, keyed by parameter name.
 
     Keyed tables get a `SparseSpec`. So do the weights of `Embedding` and `EmbeddingBag` with ``sparse=True``, unless
-    another kind of layer shares them. Other parameters get a `DenseSpec`, and frozen parameters are omitted.
-    `apply_grad` accepts dense and sparse gradients for either kind of spec. The spec decides the layout of the merged
-    gradient.
+    another kind of layer shares them. Other parameters get a `DenseSpec`, and those that require no gradient are
+    omitted. `apply_grad` accepts dense and sparse gradients for either kind of spec. The spec decides the layout of the
+    merged gradient.
 
     Args:
         module: a module whose parameters are initialized. It is not modified.

@@ -328,7 +328,7 @@ class Ledger:
     def why_empty(self) -> str:
         """Return the likeliest reason why no step of a table was counted."""
         if self.failure:
-            return f"it could not be switched on: {self.failure}"
+            return f"gradquorum could not be enabled: {self.failure}"
         if self.has_stepped:
             return _NO_TABLE
         if self.is_enabled:

@@ -83,17 +83,14 @@ def check_parameters(params: object) -> list[torch.Tensor]:
             raise InvalidArgumentError(f"params[{i}]: expected a parameter, got {type(parameter).__name__}")
         if torch.nn.parameter.is_lazy(parameter):
             raise InvalidArgumentError(
-                f"params[{i}]: expected a parameter with a shape, got one of a lazy module that has none yet; run the "
-                "model once first"
+                f"params[{i}]: this parameter of a lazy module is not initialized yet; run the model once first"
             )
         if not parameter.is_leaf:
-            raise InvalidArgumentError(
-                f"params[{i}]: expected a leaf, which has a .grad, got the result of an operation"
-            )
+            raise InvalidArgumentError(f"params[{i}]: expected a leaf tensor, got the result of an operation")
     if not parameters:
-        raise InvalidArgumentError("params: expected one parameter or more, got none")
+        raise InvalidArgumentError("params: expected at least one parameter, got none")
     if len({id(parameter) for parameter in parameters}) < len(parameters):
-        raise InvalidArgumentError("params: expected each parameter once, got one twice")
+        raise InvalidArgumentError("params: a parameter appears more than once")
     return parameters
 
 

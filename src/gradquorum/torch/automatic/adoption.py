@@ -32,7 +32,7 @@ from gradquorum.torch.weights.watched import Attributes
 class AdoptedTables:
     """Sparsifies tables, and releases them before an operation that does not support them, such as compiling.
 
-    The next step may sparsify the table again.
+    The next step may sparsify a released table again.
 
     Args:
         patches: the PyTorch patches of `enable`. Closing them also releases all tables.
@@ -121,7 +121,7 @@ class AdoptedTables:
     def pause(self, weight: SparsifiedWeight, *, is_dense: bool) -> None:
         """Release a table that gains nothing from being sparsified.
 
-        Under DDP, release it only if its gradient is dense on all ranks anyway.
+        Under `DistributedDataParallel`, release it only if its gradient is dense on all ranks anyway.
         """
         if not weight.policy.pinned_by or (is_dense and weight.deferred.lockstep is None):
             self.release(weight)

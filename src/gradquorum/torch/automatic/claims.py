@@ -39,7 +39,8 @@ class Claims:
         self._kept: weakref.WeakKeyDictionary[Optimizer, list[_Claim]] = weakref.WeakKeyDictionary()
         """Keeps each claim alive as long as an optimizer of its table lives.
 
-        The claims are not keyed by a weak reference to the table, because that would prevent changing its class.
+        The claims are not keyed by a weak reference to the table, because PyTorch could then not change the table's
+        class.
         """
 
     def run(self, optimizer: Optimizer, weights: Iterable[Tensor], step: Callable[[], bool]) -> bool:

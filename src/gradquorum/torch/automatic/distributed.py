@@ -23,7 +23,7 @@ def call(
     *args: Any,
     **kwargs: Any,
 ) -> object:
-    """Call the method of `Wrapping` that is named `method`, instead of DDP's own method `original`."""
+    """Call the method of `Wrapping` named `method`, in place of `original`, the method of `DistributedDataParallel`."""
 
     def adopt(name: str, weight: Tensor) -> None:
         adopted.adopt(weight, TableLog(name))

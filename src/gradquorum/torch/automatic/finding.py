@@ -123,7 +123,7 @@ def _role_of(weight: Tensor, owners: dict[int, list[Owner]]) -> _Role:
 
 
 def _touched_share(weight: Tensor) -> float | None:
-    """Estimate the fraction of nonzero rows in a gradient. Return None if there are none."""
+    """Estimate the fraction of nonzero rows in a weight's gradient. Return None if the gradient is missing or zero."""
     grad = weight.grad
     if grad is None:  # Another thread has just cleared the gradient.
         return None

@@ -66,8 +66,8 @@ class _Switch:
         ledger.is_enabled = defers is not None
         if defers is None:
             return
-        # These functions are patched only once a table is sparsified. Prepare that now, before the program imports them
-        # by name.
+        # These functions are patched only once a table is sparsified. Install their wrappers now, before the program
+        # imports the functions by name.
         self._patches.rebind(TO_DLPACK, SWAP_TENSORS)
         for kind in Adam, AdamW, Adagrad, SGD, SparseAdam:
             if not self._wrap_step(kind):
@@ -136,7 +136,7 @@ class _Switch:
                 with self._loading:  # Several threads may take their first step at the same time.
                     self._takeover = self._takeover or Takeover(self._patches, LARGE, defers=bool(self.defers))
             except Exception as error:
-                _logger.warning("gradquorum could not be switched on, and the program runs without it: %s", error)
+                _logger.warning("gradquorum could not be enabled, so the program runs without it: %s", error)
                 self.set(None)
                 ledger.failure = str(error)
         return self._takeover

@@ -53,8 +53,8 @@ def backed_up(folder: str, model: nn.Module, optimizers: Sequence[Optimizer], st
                 backup.add_shards(sharded[0], files.enter_context(tempfile.TemporaryDirectory(".backup", dir=folder)))
         except OSError as error:
             _logger.warning(
-                "load_checkpoint: the old values could not be kept on disk (%s), so a hook that raises would leave "
-                "the model half loaded",
+                "load_checkpoint: the old values could not be backed up to disk (%s), so a hook that raises would "
+                "leave the model partially loaded",
                 error,
             )
         yield

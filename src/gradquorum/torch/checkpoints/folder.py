@@ -79,7 +79,7 @@ def save_checkpoint(
     except OSError as error:
         if error.errno is None:
             raise
-        words = f"{error.strerror}; nothing was saved, and any earlier checkpoint is as it was"
+        words = f"{error.strerror}; nothing was saved, and any earlier checkpoint is unchanged"
         raise OSError(error.errno, words, path) from error
 
 
@@ -106,7 +106,7 @@ def load_checkpoint(
     path = check_folder("folder", folder)
     check_model(model)
     if not os.path.exists(path) or not folders.can_resume(path):
-        raise FileNotFoundError(f"{path}: expected a folder with a checkpoint, got no {checkpoint.MANIFEST} there")
+        raise FileNotFoundError(f"{path}: no checkpoint found, because {checkpoint.MANIFEST} is missing")
     return _load(path, model, check_optimizers(optimizer))
 
 
@@ -197,15 +197,15 @@ def _local_tables(usages: Iterable[Usage], optimizers: list[Optimizer]) -> dict[
 
 
 def _sharded_tables(usages: list[Usage]) -> list[ShardedWeight]:
-    """Return the tables on a pool's shards. Raise for parameters whose values are neither local nor sharded."""
+    """Return the tables on a pool's shards. Raise for a parameter that is on ``meta`` or stored in `Parameters`."""
     sharded = {}
     for name, weight, _ in usages:
         if isinstance(weight, ShardedWeight):
             sharded[name] = weight
         elif weight.is_meta:
             raise InvalidArgumentError(
-                f"model: {name}: expected values, got a parameter on meta; save and load while its pool on Ray is "
-                "open, or make it on the CPU"
+                f"model: {name}: this parameter is on the meta device and has no values; save and load while its Ray "
+                "pool is open, or create it on the CPU"
             )
         elif isinstance(weight, MemberWeight) and not isinstance(weight, KeyedWeight):
             raise InvalidArgumentError(
@@ -215,7 +215,7 @@ def _sharded_tables(usages: list[Usage]) -> list[ShardedWeight]:
         members = tables_of(weight.params)
         if name != weight.member or members.keys() != sharded.keys():
             raise InvalidArgumentError(
-                f"model: expected all tables of its pool on the shards, {list(members)}, got {list(sharded)}; pass "
-                "the pool's whole model, outside of `with pool.gathered():`"
+                f"model: the pool has the sharded tables {list(members)}, but this model has {list(sharded)}; pass the "
+                "pool's whole model, outside of `with pool.gathered():`"
             )
     return list(sharded.values())

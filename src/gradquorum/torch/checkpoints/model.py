@@ -22,7 +22,7 @@ from gradquorum.torch.weights.sparsified import SparsifiedWeight
 
 StateDict = dict[str, Any]
 
-_WRONG_MODEL = "it is the checkpoint of another model"
+_WRONG_MODEL = "the checkpoint belongs to a different model"
 
 
 class ModelState:
@@ -92,10 +92,10 @@ class ModelState:
             raise
         for key in getattr(result, "missing_keys", ()):
             if key in self.current and key not in self._saved:
-                raise InvalidArgumentError(f"{folder}: {key}: expected an entry, got no such entry; {_WRONG_MODEL}")
+                raise InvalidArgumentError(f"{folder}: {key}: this key is missing from the checkpoint; {_WRONG_MODEL}")
         for key in getattr(result, "unexpected_keys", ()):
             if key not in self.current:
-                raise InvalidArgumentError(f"{folder}: {key}: expected no such entry, got one; {_WRONG_MODEL}")
+                raise InvalidArgumentError(f"{folder}: {key}: the model has no such key; {_WRONG_MODEL}")
 
     def _prefixes(self, predicate: Callable[[nn.Module], bool]) -> tuple[str, ...]:
         """Return the `state_dict` key prefixes of the modules that satisfy a predicate."""

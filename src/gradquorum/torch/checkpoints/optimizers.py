@@ -103,7 +103,7 @@ class OptimizerStates:
                 failures[at] = str(error)
         for at, cause in failures.items():
             _logger.warning(
-                "save_checkpoint: all state of the wrapper %s is left out, and only that of its %s is saved: %s",
+                "save_checkpoint: skipping the state of the wrapper %s, and saving only the state of its inner %s: %s",
                 type(self._wrappers[at]).__name__,
                 type(self._inner[at]).__name__,
                 cause,
@@ -116,8 +116,8 @@ class OptimizerStates:
             return
         if (owners := decoder.read(owners=None)["owners"]) != self._owners():
             raise InvalidArgumentError(
-                f"{folder}: expected the state of the optimizers {self._owners()}, got that of {owners}; to load only "
-                "the model, pass no optimizer"
+                f"{folder}: expected the state of the optimizers {self._owners()}, but the checkpoint has {owners}; to "
+                "load only the model, pass no optimizer"
             )
         if self._wrappers:
             self._saved = decoder.read(**self.current)
@@ -148,8 +148,8 @@ class OptimizerStates:
                 undo.enter_context(optimizer.register_state_dict_post_hook(self._drop_columns))
                 for weight in self._members.values():
                     if state := optimizer.state.get(weight):
-                        # A keyed table would copy its columns into a `state_dict` that contains this very dict. Swap in
-                        # a shallow copy of the dict to avoid that cost.
+                        # A keyed table would copy its columns into a `state_dict` that contains this dict object. Swap
+                        # in a shallow copy of the dict to avoid that cost.
                         undo.callback(optimizer.state.update, {weight: state})
                         optimizer.state[weight] = dict(state)
             yield

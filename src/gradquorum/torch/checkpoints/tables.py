@@ -63,8 +63,8 @@ class LocalTable:
         if not weight.requires_grad:
             return cls(usage, None, None)
         raise InvalidArgumentError(
-            f"optimizer: {usage.name}: expected one SGD without momentum, Adagrad, SparseAdam or RowWiseAdagrad for a "
-            f"keyed table, got {[type(one).__name__ for one, _ in owners]}"
+            f"optimizer: {usage.name}: a keyed table needs exactly one optimizer, which must be SGD without momentum, "
+            f"Adagrad, SparseAdam or RowWiseAdagrad; got {[type(one).__name__ for one, _ in owners]}"
         )
 
     def _state(self) -> dict[str, Any]:

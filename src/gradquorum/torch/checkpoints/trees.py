@@ -64,7 +64,7 @@ class Encoder:
     """
 
     def __init__(self, tables: Mapping[str, Tensor]) -> None:
-        """Start with the named matrices that `load_tables` must be able to find."""
+        """Add the matrices in `tables` under their names, so that `gradquorum.load_tables` can find them."""
         self._arrays: Arrays = {}
         self._names: dict[object, str] = {}
         for name, rows in tables.items():
@@ -136,7 +136,7 @@ class Encoder:
                 return [tag, *pairs]
         raise InvalidArgumentError(
             f"{path}: expected a plain tensor, an array, a number, a string, None, or a list, tuple, set or dict of "
-            f"those, got a {type(value).__name__}; convert it, as with its state_dict()"
+            f"those, got a {type(value).__name__}; convert it first, for example with its state_dict()"
         )
 
 
@@ -175,7 +175,7 @@ class Decoder:
             raise
         except (KeyError, TypeError, ValueError) as error:
             raise InvalidArgumentError(
-                f"{self._folder}: expected values of known kinds, got {error!r}; upgrade gradquorum and PyTorch"
+                f"{self._folder}: cannot decode a value in the checkpoint ({error!r}); upgrade gradquorum and PyTorch"
             ) from error
         return values
 

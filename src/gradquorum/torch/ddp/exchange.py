@@ -54,7 +54,7 @@ class Exchange:
         specs = {table.name: sparse_spec(table.weight, table.dtype, "MEAN_BY_COUNT") for table in tables}
         self._accumulator = AccumulatorGroup(specs, compact=False, num_threads=torch.get_num_threads())
         self._works: list[dist.Work] = []
-        """The last exchange's handles. We hold them, as Python aborts if a Gloo thread frees their tensors at exit."""
+        """The last collectives' handles. We keep them, as Python aborts if a Gloo thread frees a tensor at exit."""
 
     def average(self, group: dist.ProcessGroup, *, include_joined: bool) -> None:
         """Replace each table's `.grad` by the mean over the ranks. It stays None if it is None on every rank.
@@ -88,7 +88,7 @@ class Exchange:
     def _gather_headers(
         self, group: dist.ProcessGroup, header: Sequence[tuple[int, int]]
     ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-        """Return the row counts and the deferral states, each `[ranks, tables]`."""
+        """Return the row counts and the deferral states, as two arrays of shape `[ranks, tables]`."""
         mine = torch.tensor(header, dtype=torch.int64, device="cpu")
         headers = [torch.empty_like(mine) for _ in range(group.size())]
         self._works = [group.allgather([headers], [mine])]
@@ -208,8 +208,8 @@ def _check_counts(table: Table, counts: Sequence[int]) -> None:
     for rank, count in enumerate(counts):
         if count < min(_Count) or (count == _Count.DENSE if is_keyed else count > table.shape[0]):
             raise InvalidArgumentError(
-                f"{table.name}: expected a number of rows that fits the table from rank {rank}, got {count}; every "
-                "rank must run the same collectives in the same order"
+                f"{table.name}: rank {rank} sent an invalid row count for this table, {count}; every rank must run the "
+                "same collectives in the same order"
             )
 
 

@@ -52,8 +52,8 @@ def _broadcast_rows(table: Table, tensor: Tensor, group: dist.ProcessGroup, sour
         dist.broadcast(length, global_source, group)
         if length < 0:
             raise InvalidArgumentError(
-                f"{table.name}: expected a number of rows from rank {source}, got {int(length)}; every rank must run "
-                "the same collectives in the same order"
+                f"{table.name}: rank {source} sent an invalid row count, {int(length)}; every rank must run the same "
+                "collectives in the same order"
             )
         if group.rank() != source:
             tensor = tensor.new_empty((int(length), *tensor.shape[1:]))

@@ -45,7 +45,7 @@ class Readiness:
         """Removes all hooks."""
 
     def expect_gradients(self, *, may_be_unused: bool) -> None:
-        """Prepare for a backward pass. With `may_be_unused`, do not wait for parameters that it misses."""
+        """Prepare for a backward pass. With `may_be_unused`, some parameters may get no gradient."""
         self.reset()
         if self.close.alive:
             self._table_hooks += [self._hook(index, one) for index, one in enumerate(self._tables) if one.requires_grad]

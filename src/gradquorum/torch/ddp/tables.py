@@ -92,8 +92,8 @@ class Table:
         ids = grad._indices().numpy()[0]
         if len(ids) and not 0 <= ids.min() <= ids.max() < self.shape[0]:  # PyTorch does not check the ids by default.
             raise InvalidArgumentError(
-                f"{self.name}: expected the ids of its gradient to be from 0 to {self.shape[0] - 1}, got "
-                f"{ids.min()} to {ids.max()}; check the ids of this rank's batch. No table has been sent"
+                f"{self.name}: expected gradient ids from 0 to {self.shape[0] - 1}, got {ids.min()} to {ids.max()}; "
+                "check the ids of this rank's batch. No table has been sent"
             )
         grad = coalesced(grad)
         return Rows(grad._indices().numpy()[0], grad._values())
@@ -133,7 +133,7 @@ def find_tables(module: nn.Module) -> list[Table]:
 
 def _layout_of(usage: Usage) -> Layout | None:
     weight = usage.weight
-    if type(weight) is KeyedWeight:  # A frozen keyed table also needs the initial broadcast.
+    if type(weight) is KeyedWeight:  # A keyed table needs the initial broadcast even if it is not trained.
         return Layout.KEYED
     if type(weight) not in (nn.Parameter, SparsifiedWeight) or not weight.requires_grad:
         return None

@@ -77,7 +77,7 @@ class Wrapping(NamedTuple):
         """Call `construct`, and install our reducer if possible.
 
         `synchronizing_group` is the group in which `construct` waits for all ranks, or None if it does not wait. The
-        ranks can compare their offers only in the first case.
+        ranks can compare their offers only if it waits.
         """
         if not isinstance(module, nn.Module):
             construct()

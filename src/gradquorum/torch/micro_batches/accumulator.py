@@ -31,7 +31,7 @@ from gradquorum.torch.modules import sparse_spec
 from gradquorum.torch.tensors import as_tensor, check_parameters, form_of, like_parameter
 
 GROWTH = 2.0
-"""Compact at this many stored rows per unique id. The value is low, as memory matters more than time here."""
+"""Compact once there are this many stored rows per unique id. It is low, because memory matters more than time here."""
 WARN_AFTER_SKIPPED = 10
 """Warn after this many consecutive skipped micro-batches, because the optimizer is making no progress."""
 
@@ -218,7 +218,8 @@ class MicroBatchAccumulator:
         grads = [(i, parameter.grad) for i, parameter in enumerate(self._parameters)]
         if any(grad is not None and not self._handed_out.is_zeroed(i, grad) for i, grad in grads):
             raise InvalidArgumentError(
-                "grad: expected none, got one that would be lost; call step(), or zero it, first"
+                "grad: flush() would overwrite a gradient that has not been accumulated; call step() or zero_grad() "
+                "first"
             )
         if self._taken is None:
             self._taken = self._group.take(1, timeout=0)
@@ -271,8 +272,8 @@ class MicroBatchAccumulator:
                 continue
             if self._handed_out.includes_merged(i, grad):
                 raise InvalidArgumentError(
-                    f"params[{i}].grad: expected the gradient of a micro-batch, got the merged one again; "
-                    "call optimizer.zero_grad() after optimizer.step()"
+                    f"params[{i}].grad: still holds the merged gradient of the previous step; call "
+                    "optimizer.zero_grad() after optimizer.step()"
                 )
             if grad.dtype is not self._forms[i][1]:
                 raise InvalidDTypeError(
@@ -284,7 +285,7 @@ class MicroBatchAccumulator:
             else:
                 gradients[_sparse(i)] = as_rows(_dense(i), grad)
         if not gradients:
-            raise InvalidArgumentError("grad: expected a gradient in one parameter or more, got none; call backward()")
+            raise InvalidArgumentError("grad: no parameter has a gradient; call backward()")
         return gradients
 
     def _count_touched(self, gradients: dict[str, Any]) -> dict[int, tuple[int, Any]]:
@@ -320,14 +321,14 @@ class MicroBatchAccumulator:
         if self._skipped_in_a_row == WARN_AFTER_SKIPPED:
             _logger.warning(
                 "%d micro-batches in a row had a NaN or an infinity in a gradient and were skipped; with a GradScaler, "
-                "pass it as scaler=, so that it learns of overflows and lowers its scale",
+                "pass it as scaler=, so that it detects overflows and lowers its scale",
                 self._skipped_in_a_row,
             )
 
     def __reduce__(self) -> tuple[Any, ...]:
         raise TypeError(
-            "a MicroBatchAccumulator lives in its process and cannot be pickled or copied; save between steps, when it "
-            "holds nothing, and make a new one from the loaded parameters"
+            "a MicroBatchAccumulator cannot be pickled or copied; save the model between steps, when nothing is "
+            "accumulated, and create a new accumulator from the loaded parameters"
         )
 
     def __repr__(self) -> str:

@@ -16,9 +16,9 @@ def check_forms(parameters: list[Any], forms: list[Form]) -> None:
         got = form_of(parameter)
         if got != form:
             raise InvalidArgumentError(
-                f"params[{i}]: expected the shape {list(form[0])} and the dtype {form[1]} that it had, got "
-                f"{list(got[0])} and {got[1]}; call flush() before you change a parameter, and make a new "
-                "MicroBatchAccumulator afterwards"
+                f"params[{i}]: the shape and dtype have changed from {list(form[0])} and {form[1]} to {list(got[0])} "
+                f"and {got[1]}; call flush() before you change a parameter, and create a new MicroBatchAccumulator "
+                "afterwards"
             )
 
 

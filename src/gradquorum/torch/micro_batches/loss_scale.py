@@ -38,6 +38,6 @@ class LossScale:
         if _compat.has_unscaled(self._scaler):
             raise InvalidArgumentError(
                 "scaler: expected scaled gradients, but unscale_() has been called; call it only after step() has "
-                "returned True, right before scaler.step(), or leave out scaler="
+                "returned True, right before scaler.step(), or omit scaler="
             )
         self.held = self.current()

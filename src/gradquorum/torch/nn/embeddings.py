@@ -47,8 +47,8 @@ class AbstractEmbedding(torch.nn.Module):
         path, methods = self._replaces
         if name in methods:
             raise InvalidArgumentError(
-                f"{path or 'model'}: expected a plain embedding, got one whose own {name!r} is used; to fetch the "
-                f"whole table and keep the module, use make_replica(whole=[{path!r}])"
+                f"{path or 'model'}: make_replica has replaced this embedding with a module that lacks {name!r}; to "
+                f"fetch the whole table and keep the module, use make_replica(whole=[{path!r}])"
             )
         return super().__getattr__(name)
 

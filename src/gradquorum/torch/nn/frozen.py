@@ -1,4 +1,4 @@
-"""Classes that are needed to unpickle frozen models from 0.4.0. A frozen module now keeps its own class."""
+"""Classes for unpickling the models that `freeze` returned in 0.4.0. In later versions, a module keeps its class."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ __all__ = ["FrozenEmbedding", "FrozenEmbeddingBag", "FrozenTable"]
 
 
 class FrozenEmbedding(KeyedEmbedding):
-    """A frozen `KeyedEmbedding`."""
+    """The inference copy of a `KeyedEmbedding`."""
 
     _frozen_name = "frozen"
 
 
 class FrozenEmbeddingBag(KeyedEmbeddingBag):
-    """A frozen `KeyedEmbeddingBag`."""
+    """The inference copy of a `KeyedEmbeddingBag`."""
 
     _frozen_name = "frozen"

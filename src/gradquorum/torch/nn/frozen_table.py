@@ -77,8 +77,8 @@ class FrozenTable(nn.Module):
         if not self._has_warned:
             self._has_warned = True
             _logger.warning(
-                "%s: this table is a copy from gq.torch.freeze, and stays as it is. To change it, change the model and "
-                "freeze it again",
+                "%s: ignored, because this table is a read-only copy from gq.torch.freeze. Change the original model, "
+                "and freeze it again",
                 method,
             )
 

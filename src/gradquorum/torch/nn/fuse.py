@@ -92,7 +92,7 @@ def _check_offsets(module: Any, args: Any, kwargs: Any) -> None:
         starts = offsets.numpy(force=True)
         if len(falls := np.flatnonzero(starts[1:] < starts[:-1])):
             at = falls[0]
-            raise RuntimeError(f"offsets: expected them to ascend, got {starts[at + 1]} after {starts[at]} at {at + 1}")
+            raise RuntimeError(f"offsets: must not decrease, got {starts[at + 1]} after {starts[at]} at index {at + 1}")
 
 
 def _replace_backward(module: Any, args: Any, kwargs: Any, output: Any) -> Any:
@@ -121,7 +121,7 @@ def _is_supported(module: Any, output: Any) -> bool:
         and module.sparse
         and module.max_norm is None
         and not module.scale_grad_by_freq
-        and type(output.grad_fn).__name__.startswith("EmbeddingBagBackward")  # A global hook may have replaced it.
+        and type(output.grad_fn).__name__.startswith("EmbeddingBagBackward")  # A global hook can replace `output`.
         and forward_ad.unpack_dual(output).tangent is None
     )
 

@@ -38,8 +38,8 @@ def _rejecting_size(constructor: Callable[P, None]) -> Callable[P, None]:
         if len(args) > 2 or kwargs.keys() & {"num_embeddings", "sparse"}:
             got = [*map(repr, args[1:]), *(f"{name}={value!r}" for name, value in kwargs.items())]
             raise TypeError(
-                f"a keyed embedding: expected the size of a row, and options by name, got ({', '.join(got)}); leave "
-                "out the number of rows and sparse="
+                f"a keyed embedding takes embedding_dim and keyword options, got ({', '.join(got)}); omit "
+                "num_embeddings and sparse="
             )
         constructor(*args, **kwargs)
 
@@ -79,7 +79,7 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
         """Return whether an id currently has a row."""
         found = self.contains(id_)
         if found.numel() != 1:
-            raise InvalidArgumentError(f"in: expected one id, got {found.numel()}; call contains for any number")
+            raise InvalidArgumentError(f"in: expected one id, got {found.numel()}; use contains() for several ids")
         return bool(found)
 
     def contains(self, ids: Any) -> torch.Tensor:
@@ -99,7 +99,7 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
         return True
 
     def __getattr__(self, name: str) -> Any:
-        """Return an empty `weight` if the module is frozen. For a `state_dict` key, raise a more helpful error."""
+        """Return an empty `weight` in a model from `freeze`. For a `state_dict` key, raise a more helpful error."""
         if name == "weight" and (frozen := self._frozen_table()):
             return frozen.rows[:0]
         try:
@@ -109,7 +109,7 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
                 raise
             raise AttributeError(
                 f"{error}: that is only a key of its state_dict. A keyed table cannot be loaded tensor by tensor, as "
-                "transformers' from_pretrained does; make the model, and use load_state_dict or "
+                "transformers' from_pretrained does; create the model, and use load_state_dict or "
                 "safetensors.torch.load_model"
             ) from None
 
@@ -164,7 +164,7 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
         return ", ".join([str(self.embedding_dim), *given])
 
     def _use_frozen_table(self, table: FrozenTable) -> None:
-        """Replace the weight with a frozen table. The module keeps its class, on which model code may depend."""
+        """Replace the weight with `table`, for `freeze`. The module keeps its class, on which model code may depend."""
         name = "frozen"
         while hasattr(self, name):  # A subclass may already use this name.
             name += "_"
@@ -218,8 +218,8 @@ class AbstractKeyedEmbedding(AbstractEmbedding):
         lacking = [key for key in lacking if key.removeprefix(prefix) not in STATE_KEYS]
         if table and lacking:
             _logger.warning(
-                "load_state_dict: the state lacks %s, which stay as they are. Up to 0.4.0, the tensors that a subclass "
-                "adds to a keyed embedding were not saved",
+                "load_state_dict: the state lacks %s, which keep their current values. Up to gradquorum 0.4.0, the "
+                "tensors that a subclass adds to a keyed embedding were not saved",
                 ", ".join(lacking),
             )
         else:
@@ -369,6 +369,6 @@ def _load_table(
     # This is an error even with strict=False, because rows must not be dropped silently.
     elif len(lacking) < len(STATE_KEYS):
         errors.append(
-            f"{prefix}weight: expected the whole state of a keyed table, got one without {lacking[0]!r}; to copy rows "
-            "from another kind of table, use assign"
+            f"{prefix}weight: the state of this keyed table lacks {lacking[0]!r}; to copy rows from another kind of "
+            "table, use assign"
         )

@@ -128,7 +128,7 @@ def unsparsify(model: M) -> M:
             weight.policy.defers = False
             _logger.warning(
                 "%s: its updates are no longer deferred, but it is not a plain parameter yet, because a view, a graph, "
-                "TorchScript or DistributedDataParallel holds it; delete that, and call unsparsify again",
+                "TorchScript or DistributedDataParallel holds it; delete that object, and call unsparsify again",
                 name,
             )
     return model
@@ -150,10 +150,12 @@ def _tables_of(model: object) -> dict[str, Tensor]:
 def _convert(name: str, weight: Tensor, min_numel: int) -> None:
     is_supported = type(weight) is nn.Parameter and weight.is_cpu and weight.dtype in COVERED_DTYPES
     if not is_supported or weight.layout is not torch.strided or weight.ndim != 2:
-        _logger.info("%s: sparsify needs a matrix of float32 or float64 on the CPU, and leaves this as it is", name)
+        _logger.info(
+            "%s: sparsify skips this parameter, because it is not a plain float32 or float64 matrix on the CPU", name
+        )
     elif weight.numel() >= min_numel and passes_check() and not make_sparsified(weight):
         _logger.warning(
-            "%s: sparsify leaves this table as it is, because it is in use; call sparsify before the model is wrapped, "
-            "compiled or run",
+            "%s: sparsify skips this table, because it is in use; call sparsify before the model is wrapped, compiled "
+            "or run",
             name,
         )

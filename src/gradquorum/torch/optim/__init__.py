@@ -164,7 +164,7 @@ class RowWiseAdagrad(FusedOptimizer, torch.optim.Optimizer):  # type: ignore[mis
         InvalidArgumentError: a hyperparameter is negative or not finite.
 
     Source:
-        FBGEMM's ``EXACT_ROWWISE_ADAGRAD``.
+        FBGEMM calls this optimizer ``EXACT_ROWWISE_ADAGRAD``.
     """
 
     _stepper_class = RowWiseAdagradStepper

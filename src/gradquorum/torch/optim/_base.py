@@ -39,7 +39,7 @@ class FusedOptimizer:
 
     @property
     def _step_supports_amp_scaling(self) -> bool:
-        """Whether `GradScaler` leaves unscaling and skipping to the step. Only PyTorch's ``fused`` code does both.
+        """Whether the step unscales gradients and handles overflows for `GradScaler`, as PyTorch's ``fused`` code does.
 
         PyTorch sets this attribute once, in the constructor. We recompute it, because a group that is loaded or added
         later may have a different ``fused`` option.

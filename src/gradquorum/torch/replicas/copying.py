@@ -41,8 +41,8 @@ def copy_with(model: Any, weights: Mapping[str, MemberWeight]) -> Any:
     for path, module in model.named_modules():
         if isinstance(module, _compat.SCRIPT_MODULE) and any(id(one) in memo for one in module.parameters()):
             raise InvalidArgumentError(
-                f"{path or 'model'}: expected a module in Python, got one in TorchScript, whose parameters cannot be "
-                "replaced; pass the original module, before scripting or tracing"
+                f"{path or 'model'}: the parameters of a TorchScript module cannot be replaced; pass the original "
+                "module, before scripting or tracing"
             )
         if isinstance(module, EMBEDDINGS) and isinstance(weight := memo.get(id(_weight_of(module))), TableWeight):
             memo[id(module)] = stand_in(path, module, weight)
@@ -61,8 +61,8 @@ def copy_with(model: Any, weights: Mapping[str, MemberWeight]) -> Any:
 def copying(model: torch.nn.Module, memo: dict[int, Any], replaced: Mapping[str, torch.Tensor]) -> Iterator[None]:
     """Return a context manager in which to call ``copy.deepcopy(model, memo)``.
 
-    It raises if the model holds a view of a `replaced` parameter. On exit, it makes the copy's closures refer to the
-    copy.
+    It raises if the model holds a view of a `replaced` parameter. On exit, it rebinds the closures in the copy from the
+    model's modules and parameters to their copies.
     """
     try:
         with _CopyTensors(replaced):
@@ -71,8 +71,8 @@ def copying(model: torch.nn.Module, memo: dict[int, Any], replaced: Mapping[str,
         raise
     except (TypeError, RuntimeError, copy.Error) as error:
         raise InvalidArgumentError(
-            f"model: expected a model that copy.deepcopy can copy, got {type(error).__name__}: {error}; remove the "
-            "attribute that cannot be copied, and set it on the copy afterwards"
+            f"model: copy.deepcopy failed with {type(error).__name__}: {error}; remove the attribute that cannot be "
+            "copied, and set it on the copy afterwards"
         ) from error
     _rebind_closures(memo, {id(one) for one in (*model.modules(), *model.parameters())} & memo.keys())
 
@@ -116,8 +116,8 @@ def stand_in(path: str, module: Any, weight: TableWeight) -> Any:
     has_hooks = any(key != HOOK_KEY for each in hooks for key in each)
     if not is_plain or has_hooks or len([*module.parameters(), *module.buffers(), *module.children()]) > 1:
         raise InvalidArgumentError(
-            f"{path or 'model'}: expected a plain embedding, got a {type(module).__name__} with a forward, hooks or "
-            f"tensors of its own; move those to a parent module, or pass whole=[{path!r}] to fetch the whole table"
+            f"{path or 'model'}: expected a plain embedding, got a {type(module).__name__} with a custom forward, "
+            f"hooks or extra tensors; move them to a parent module, or pass whole=[{path!r}] to fetch the whole table"
         )
     options = {"mode": module.mode, "include_last_offset": module.include_last_offset} if is_bag else {}
     ours = (EmbeddingBag if is_bag else Embedding)(
@@ -142,8 +142,8 @@ class _CopyTensors(torch.overrides.TorchFunctionMode):
             tensor = args[0]
             if (name := self._names.get(_memory_of(tensor))) is not None:
                 raise InvalidArgumentError(
-                    f"model: {name}: the model keeps a view of this parameter, and training would not update the "
-                    "view; make the view where it is used"
+                    f"model: {name}: the model keeps a view of this parameter, and training would not update the view; "
+                    "create the view where it is used"
                 )
             # PyTorch cannot deep-copy a non-leaf tensor, such as one that a forward pass or `weight_norm` has stored.
             if not tensor.is_leaf:

@@ -130,7 +130,7 @@ def _choose_inits(members: dict[str, Any], tables: dict[int, Any], init: Any, se
             inits[name] = init if isinstance(init, Initializer) else Normal(0, 1)
         else:
             raise InvalidArgumentError(
-                f"model: {name}: expected values for a dense parameter, got one on the meta device; create only the "
+                f"model: {name}: this dense parameter is on the meta device and has no values; create only the "
                 f"embeddings on that device, or pass init={{{name!r}: ...}}"
             )
     return inits
@@ -182,14 +182,14 @@ def find_tables(model: Any) -> dict[int, Any]:
         if isinstance(module, EMBEDDINGS) and (module.max_norm is not None or module.scale_grad_by_freq):
             raise InvalidArgumentError(
                 f"{path or 'model'}: expected an embedding without max_norm and scale_grad_by_freq, got {module}; a "
-                "worker can neither change the table nor count the ids of the others. Scale the module's output instead"
+                "worker cannot modify the table, or count the ids of other workers. Scale the module's output instead"
             )
     tables = [usage for usage in survey(model) if usage.is_table or isinstance(usage.weight, KeyedWeight)]
     return {id(usage.weight): usage.owners[0][0] for usage in tables}
 
 
 def match_members(named: Mapping[str, Any], params: Parameters) -> dict[str, str]:
-    """Map each parameter name to its member name. Only a frozen parameter may have no member.
+    """Map each parameter name to its member name. A parameter that requires no gradient may lack a member.
 
     Raises:
         InvalidArgumentError: a parameter has no member, or differs from its member in shape or dtype.
@@ -200,8 +200,8 @@ def match_members(named: Mapping[str, Any], params: Parameters) -> dict[str, str
         if table is None:
             if parameter.requires_grad or parameter.is_meta:
                 raise InvalidArgumentError(
-                    f"model: expected parameters named as in {list(tables)}, got {name!r}, which is of another model "
-                    f"or was frozen at make_parameters. {UNFREEZE_FIRST}"
+                    f"model: {name!r} is not among the Parameters, {list(tables)}; it belongs to a different model, or "
+                    f"was frozen when make_parameters was called. {UNFREEZE_FIRST}"
                 )
             continue
         check_parameters([parameter])
@@ -220,7 +220,9 @@ def _ordinary_parameters(model: Any) -> dict[str, Any]:
     named = dict(model.named_parameters())
     for name, parameter in named.items():
         if isinstance(parameter, TableWeight):
-            raise InvalidArgumentError(f"model: expected an ordinary model, got a replica, in which {name} is no table")
+            raise InvalidArgumentError(
+                f"model: expected an ordinary model, got a replica, whose table {name} is in Parameters"
+            )
     return named
 
 

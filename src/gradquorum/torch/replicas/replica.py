@@ -42,9 +42,9 @@ def make_replica(model: M, params: Parameters, *, whole: Iterable[str] = ()) -> 
     fetch(...)`` block, or per step of a `SyncReplicas` worker. Outside those, each read fetches them again. Views such
     as ``weight.data`` keep their old values. Modifying a parameter, even with `load_state_dict`, raises an error.
 
-    Buffers, and frozen parameters that are not members, are copied from the model. Parameter hooks run in each replica,
-    on that replica's gradient. A replica can be pickled if `params` and those hooks can be pickled. `multiprocessing`
-    then moves the replica's buffers to shared memory, as it does for all tensors.
+    Buffers, and parameters that require no gradient and are not members, are copied from the model. Parameter hooks run
+    in each replica, on that replica's gradient. A replica can be pickled if `params` and those hooks can be pickled.
+    `multiprocessing` then moves the replica's buffers to shared memory, as it does for all tensors.
 
     Args:
         model: the model from which `params` was created, or one with the same structure. Its parameters may all be on
@@ -75,10 +75,12 @@ def make_replica(model: M, params: Parameters, *, whole: Iterable[str] = ()) -> 
     """
     check_model(model)
     if _find_dense(model) is not None:
-        raise InvalidArgumentError("model: expected an ordinary model, got a replica; copy that with copy.deepcopy")
+        raise InvalidArgumentError(
+            "model: expected an ordinary model, got a replica; to copy a replica, use copy.deepcopy"
+        )
     for name, buffer in model.named_buffers():
         if buffer.is_meta:
-            raise InvalidArgumentError(f"model: {name}: expected a buffer with values, got one on the meta device")
+            raise InvalidArgumentError(f"model: {name}: this buffer is on the meta device and has no values")
     named = {name: one for name, one in model.named_parameters() if not isinstance(one, TableWeight)}
     members = match_members(named, params)
     tables = find_tables(model).keys() - _weights_of(model, whole)
@@ -112,7 +114,7 @@ def _weights_of(model: Any, whole: Any) -> set[int]:
     known = {path: one for path, one in model.named_modules(remove_duplicate=False) if isinstance(one, EMBEDDINGS)}
     paths = list(whole) if isinstance(whole, Iterable) and not isinstance(whole, str) else None
     if paths is None or not all(isinstance(path, str) and path in known for path in paths):
-        raise InvalidArgumentError(f"whole: expected a list of embeddings among {list(known)}, got {whole!r}")
+        raise InvalidArgumentError(f"whole: expected a list of embedding names from {list(known)}, got {whole!r}")
     return {id(known[path].weight) for path in paths}
 
 
@@ -196,7 +198,7 @@ def _check_ids(ids: Any, weights: list[TableWeight], *, is_replica: bool) -> dic
             continue
         if weight is None:
             raise InvalidArgumentError(
-                f"ids: expected pairs of ids with embeddings that this model looks up by row, got {module!r}"
+                f"ids: expected (embedding, ids) pairs for embeddings that this model looks up by row, got {module!r}"
             )
         parts.setdefault(weight.member, []).append(weight.check_ids(given).ravel())
     return {member: np.concatenate(each) for member, each in parts.items()}
@@ -225,7 +227,7 @@ def submitted_gradients(model: Any) -> Iterator[dict[str, Any]]:
             elif member is None and dense is not None:
                 raise InvalidArgumentError(
                     f"{name}: this ordinary parameter has a gradient, but is not in Parameters, because it was frozen "
-                    f"at make_parameters or has been added since. {UNFREEZE_FIRST}"
+                    f"when make_parameters was called, or was added later. {UNFREEZE_FIRST}"
                 )
             elif member is None:
                 raise InvalidArgumentError(

@@ -144,8 +144,8 @@ class AdamStepper(AbstractStepper):
     def _prepare_parameter(self, group: Group, parameter: Tensor, supports_options: bool) -> Action | None:
         if is_keyed(parameter):
             raise InvalidArgumentError(
-                f"step: expected tables of a fixed size for {type(self.optimizer).__name__}, which updates all rows, "
-                "got a keyed table; update that with SparseAdam of gradquorum.torch.optim. Nothing has changed"
+                f"step: {type(self.optimizer).__name__} updates all rows, so it does not support keyed tables; use "
+                "gradquorum.torch.optim.SparseAdam for them. Nothing has changed"
             )
         state = self.state.get(parameter, {})
         if type(parameter) is SparsifiedWeight and parameter.policy.is_deferring_with(parameter, state):
@@ -248,7 +248,7 @@ def _count_step(state: dict[str, Tensor]) -> float:
 
 
 def _is_still_deferring(parameter: Tensor, state: dict[str, Tensor]) -> bool:
-    """Return whether an unshared table has deferred updates and a row-sparse gradient.
+    """Return whether a table has deferred updates and a row-sparse gradient, and is not shared with a worker pool.
 
     The weight and its moments need no validation, because they cannot change their layout while updates are deferred.
     """
@@ -274,7 +274,7 @@ def _is_contiguous(tensor: Tensor) -> bool:
 
 
 def _is_small_and_plain(parameter: Tensor, state: dict[str, Any]) -> bool:
-    """Return whether PyTorch's fused kernel should update a parameter. It would not validate shapes or strides."""
+    """Return whether PyTorch's fused kernel should update a parameter. That kernel checks no shapes or strides."""
     if type(parameter) is not torch.nn.Parameter or parameter.numel() >= _SMALL:
         return False
     if state and not _is_count(state.get("step")):

@@ -82,8 +82,8 @@ def gradient_of(
         ids = np.ascontiguousarray(grad._indices().numpy()[0])
         if len(ids) and not 0 <= ids.min() <= ids.max() < len(grad):
             raise InvalidArgumentError(
-                f"step: expected the ids of a gradient to be from 0 to {len(grad) - 1}, the rows of its parameter "
-                f"of shape {list(grad.shape)}, got {ids.min()} to {ids.max()}. Nothing has changed"
+                f"step: expected gradient ids from 0 to {len(grad) - 1} for a parameter of shape {list(grad.shape)}, "
+                f"got {ids.min()} to {ids.max()}. Nothing has changed"
             )
         grad = grad._values()
         if merges and (ids[1:] <= ids[:-1]).any():
@@ -141,8 +141,8 @@ class KeyedStep(NamedTuple):
         grad, table = parameter.grad, parameter.own.table
         if type(grad) is not KeyedGradient:
             raise InvalidArgumentError(
-                f"step: expected the gradient of a keyed table to have ids, got a {type(grad).__name__}; for no "
-                "gradient set it to None. Nothing has changed"
+                f"step: expected the gradient of a keyed table to have ids, got a {type(grad).__name__}; to clear the "
+                "gradient, set .grad to None. Nothing has changed"
             )
         values = grad.rows.to("cpu", DTYPES[table.layout.spec.dtype]).contiguous().numpy()
         table.reserve(len(values))

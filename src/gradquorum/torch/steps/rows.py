@@ -45,9 +45,8 @@ class AbstractRowStepper(AbstractStepper):
         for name in self.unsupported_options:
             if group.get(name):
                 raise InvalidArgumentError(
-                    f"step: expected no {name} for a keyed table, got {group[name]!r}; gradquorum.torch.optim does "
-                    "not implement that option, so put the table in a parameter group without it. Nothing has "
-                    "changed"
+                    f"step: {name}={group[name]!r} is not supported for keyed tables; put the table in a parameter "
+                    "group without that option. Nothing has changed"
                 )
         OPTIMIZERS.add(self.optimizer)
         parameter.own.attach_optimizer_state(

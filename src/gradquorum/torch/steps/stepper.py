@@ -108,8 +108,8 @@ class AbstractStepper(ABC):
             if tensor.shape != expected:
                 raise InvalidArgumentError(
                     f"step: expected a state of shape {list(expected)} for a parameter of shape "
-                    f"{list(parameter.shape)}, got {list(tensor.shape)}; resize the state with the parameter, or make "
-                    "a new optimizer. Nothing has changed"
+                    f"{list(parameter.shape)}, got {list(tensor.shape)}; resize the state with the parameter, or "
+                    "create a new optimizer. Nothing has changed"
                 )
 
     @classmethod

@@ -113,7 +113,10 @@ class DenseLayers:
 
 
 class HeldForward:
-    """Wraps a module's `forward`, so that one lookup fetches all dense weights. A hook would not clean up on Ctrl-C."""
+    """Wraps a module's `forward`, so that one lookup fetches all dense weights.
+
+    Forward hooks are not used for this, because they would not clean up after Ctrl-C.
+    """
 
     def __init__(self, layers: DenseLayers, module: Any) -> None:
         self._layers, self._module, self._own = layers, module, vars(module).get("forward")
@@ -156,7 +159,7 @@ class _Guarded(torch.Tensor):
     @classmethod
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        if is_compiling():  # This happens only outside the replica's `forward`, in which compiled weights are plain.
+        if is_compiling():  # The caller is outside the replica's `forward`, which would make the weights plain.
             return torch.compiler.disable(_call)(function, args, kwargs)
         if name_of(function) not in NEED_NO_VALUES:
             if len(types) > 1 and any(

@@ -17,7 +17,7 @@ from gradquorum.torch.bags import merged
 from gradquorum.torch.tensors import COVERED_DTYPES
 from gradquorum.torch.weights.base import READ_MEMORY, PosesAsTensor, find, name_of, replaced, users_line
 
-USE_OURS = "update a keyed table with SGD, Adagrad, RowWiseAdagrad or SparseAdam of gradquorum.torch.optim"
+USE_OURS = "update a keyed table with SGD, Adagrad, RowWiseAdagrad or SparseAdam from gradquorum.torch.optim"
 """The advice in errors about updating a keyed table."""
 
 _ROW_BY_ROW = frozenset(

@@ -20,7 +20,7 @@ from gradquorum.torch.weights.module_table import ModuleTable, remove_from_state
 from gradquorum.torch.weights.table import AbstractTableWeight, empty_like_table
 
 OPTIMIZERS: weakref.WeakSet[Any] = weakref.WeakSet()
-"""The optimizers that may hold a keyed table's state, as after a load. `KeyedWeight.remove` drops ids from them too."""
+"""The optimizers that may hold a keyed table's state, as they do after a load. `KeyedWeight.remove` updates them."""
 
 
 class KeyedWeight(AbstractTableWeight):
@@ -115,8 +115,8 @@ def check_optimizer(optimizer: Any, *_: Any) -> None:
         type(one) is KeyedWeight and one.requires_grad for group in optimizer.param_groups for one in group["params"]
     ):
         raise InvalidArgumentError(
-            f"optimizer: expected one that supports keyed tables, got torch.optim.{type(optimizer).__name__}; "
-            f"{USE_OURS}. Nothing has changed"
+            f"optimizer: torch.optim.{type(optimizer).__name__} does not support keyed tables; {USE_OURS}. Nothing has "
+            "changed"
         )
 
 

@@ -80,7 +80,9 @@ def flatten_jagged(
 ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor | None]:
     """Return the ids of a nested tensor, its offsets including the last one, and its flat per-sample weights."""
     if offsets is not None:
-        raise InvalidArgumentError(f"{member}: offsets: expected None, as nested ids have their own, got {offsets}")
+        raise InvalidArgumentError(
+            f"{member}: offsets: expected None, because a nested tensor has its own offsets, got {offsets}"
+        )
     bags = bags.contiguous()
     if factors is None:
         return bags.values(), bags.offsets(), None
@@ -129,7 +131,7 @@ def check_bounds(member: str, given: NDArray[np.int64], offsets: Any, include_la
         bounds = np.append(bounds, len(given))
     if not len(bounds) or bounds[0] != 0 or bounds[-1] != len(given) or (bounds[1:] < bounds[:-1]).any():
         raise InvalidArgumentError(
-            f"{member}: offsets: expected them to ascend from 0 to "
-            f"{'exactly' if include_last_offset else 'at most'} {len(given)}, the number of ids, got {got}"
+            f"{member}: offsets: expected ascending values from 0 to {'exactly' if include_last_offset else 'at most'} "
+            f"{len(given)}, the number of ids, got {got}"
         )
     return bounds

@@ -91,12 +91,12 @@ class ModuleTable:
         needed = len(self.table) * sum(layout.widths[name] for name in columns) * layout.spec.dtype.itemsize
         try:
             if needed >= LARGE_BYTES and needed > available_bytes():
-                raise MemoryError("the machine or the container has too little left")
+                raise MemoryError("the machine or the container has too little free memory")
             yield
         except MemoryError as error:
             raise ResourceExhaustedError(
-                f"no memory to copy {needed:,} bytes of a keyed table, as for a state_dict; nothing has changed. "
-                "gq.torch.save_checkpoint and load_checkpoint need no copy",
+                f"not enough memory to copy {needed:,} bytes of a keyed table, for example for a state_dict; nothing "
+                "has changed. gq.torch.save_checkpoint and load_checkpoint need no copy",
                 needed_bytes=needed,
             ) from error
 
@@ -208,7 +208,7 @@ def check_optimizer_state(where: str, state: Mapping[str, Any], names: Sequence[
         if not isinstance(column, Tensor) or not column.is_floating_point() or column.shape != (len(ids), *row):
             raise InvalidArgumentError(
                 f"{where}: {name}: expected floats {[len(ids), *row]} for {len(ids)} ids, got {_described(column)}; "
-                "load what the same kind of optimizer has saved for this keyed table"
+                "load a state that the same kind of optimizer saved for this keyed table"
             )
 
 
@@ -257,7 +257,7 @@ def _checked(state: Mapping[str, Any], spec: TableSpec) -> list[Any]:
             raise InvalidArgumentError(f"{key}: expected numbers from 0 to the clock, {clock}, got {outside[0]}")
     if (arrays["pending_counts"] < 1).any() or arrays["init"][0] not in range(len(_KINDS)):
         raise InvalidArgumentError(
-            "pending_counts, init: these entries are damaged; load them as state_dict returned them"
+            "pending_counts, init: one of these entries is corrupt; load them as state_dict returned them"
         )
     if kind := DISTRIBUTIONS[int(arrays["init"][0])]:
         kind(*arrays["init"][1:].tolist())  # The constructor validates the arguments.

@@ -62,16 +62,16 @@ def _assumptions() -> Iterator[tuple[str, bool]]:
     yield "views and arrays count as users of a storage", _compat.num_users(memory) == 1 + len(others)
     yield "a view holds its base", is_held_by_pytorch(memory)
     del others
-    yield "a tensor alone is one user", _compat.num_users(memory) == 1
-    yield "PyTorch's memory is known as such", _compat.is_allocated_by_pytorch(memory)
-    yield "NumPy's memory is known as such", not _compat.is_allocated_by_pytorch(torch.from_numpy(np.ones(1)))
+    yield "an unshared storage has one user", _compat.num_users(memory) == 1
+    yield "PyTorch's own memory is recognized", _compat.is_allocated_by_pytorch(memory)
+    yield "NumPy's memory is recognized as foreign", not _compat.is_allocated_by_pytorch(torch.from_numpy(np.ones(1)))
 
     table = torch.nn.Embedding.from_pretrained(memory, freeze=False)
     weight = table.weight
     hooked: list[Tensor] = []
     weight.register_hook(hooked.append)
     edge = torch.autograd.graph.get_gradient_edge(weight)
-    yield "a kept accumulator is noticed", is_held_by_pytorch(weight)
+    yield "a reference to an AccumulateGrad node is detected", is_held_by_pytorch(weight)
     del edge
     make_sparsified(weight)
     yield "a parameter can change its class", type(weight) is SparsifiedWeight
@@ -79,7 +79,7 @@ def _assumptions() -> Iterator[tuple[str, bool]]:
     # Calling the module would run the global module hooks.
     table.forward(torch.tensor([1], device="cpu")).sum().backward()
     yield "a lookup gives a row-sparse gradient", has_rows(weight.grad)
-    yield "hooks outlast a change of class", len(hooked) == 1
+    yield "hooks survive a change of class", len(hooked) == 1
 
     readers = {
         "an operator": lambda: torch.as_tensor(weight, dtype=torch.float64),

@@ -130,9 +130,9 @@ class ShardedWeight(TableWeight):
     def refuse(self, what: str) -> NoReturn:
         """Raise the error for an operation that needs the table's values."""
         cure = (
-            "call its module with ids in loss_of, or make it with sparse=False, so that it stays in the chief"
+            "call its module with ids in loss_of, or create it with sparse=False, so that it stays in the chief"
             if self.table_round is None
-            else "read, change, save or load it in a block of `with pool.gathered():`"
+            else "read, change, save or load it inside `with pool.gathered():`"
         )
         raise InvalidArgumentError(
             f"{what}: expected a tensor with values, got {self.member!r}, whose table is on the shards; {cure}"
@@ -206,8 +206,8 @@ class ShardedGradient(torch.Tensor):
         member = find(cls, (*args, *kwargs.values()))[0].weight.member
         raise InvalidArgumentError(
             f"{name}: expected a tensor with values, got the gradient of {member!r}, which is on the shards; clip it "
-            "with gq.torch.clip_grad_norm_, apply it with an optimizer that the pool was given, or use it in a block "
-            "of `with pool.gathered():`"
+            "with gq.torch.clip_grad_norm_, apply it with an optimizer that you passed to the pool, or use it inside "
+            "`with pool.gathered():`"
         )
 
     def __repr__(self) -> str:
@@ -217,16 +217,15 @@ class ShardedGradient(torch.Tensor):
 def hooks_refused(name: str) -> InvalidArgumentError:
     """Return the error for a hook on a table."""
     return InvalidArgumentError(
-        f"{name}: expected no hooks on a table on the shards, where they cannot run; put the hook on the embedding's "
-        "output, or make the embedding with sparse=False, so that it stays in the chief"
+        f"{name}: hooks cannot run on a sharded table; register the hook on the embedding's output, or create the "
+        "embedding with sparse=False, so that it stays in the chief"
     )
 
 
 def options_refused(name: str) -> InvalidArgumentError:
     """Return the error for embedding options that the shards do not support."""
     return InvalidArgumentError(
-        f"{name}: expected an embedding without max_norm and scale_grad_by_freq for a table on the shards; scale the "
-        "embedding's output instead"
+        f"{name}: a sharded table does not support max_norm or scale_grad_by_freq; scale the embedding's output instead"
     )
 
 
@@ -234,12 +233,13 @@ def options_refused(name: str) -> InvalidArgumentError:
 def reporting_deaths() -> Iterator[None]:
     """Turn the errors that a dead shard or coordinator causes into one error with advice.
 
-    A timeout counts too. The chief waits only for gradients that have already arrived, so only a death can delay them.
+    A timeout counts too. The chief waits only for gradients that have already arrived, so only a dead actor can delay
+    them.
     """
     try:
         yield
     except (UnavailableError, ClosedError, DeadlineExceededError) as error:
         raise UnavailableError(
-            "a shard of the pool's tables has died, or their coordinator, and the tables cannot roll back without the "
-            "rest of the model; close the pool, and resume from the program's last checkpoint with a new one"
+            "a shard or the coordinator of the pool's tables has died, and the tables cannot roll back without the "
+            "rest of the model; close the pool, create a new one, and resume from your last checkpoint"
         ) from error

@@ -96,7 +96,7 @@ class SparsifiedWeight(Watched, torch.nn.Parameter):
                 and deferred.reads.has_one_reader
             ):
                 policy.release_if_idle(self)
-            # Cache the memory for later lookups. Any call other than a lookup might go on to replace the memory.
+            # Cache the memory only if this read is a lookup, because any other call might go on to replace the memory.
             if num_elements and type(self) is SparsifiedWeight:
                 deferred.current = self.memory()
 
@@ -215,8 +215,8 @@ class DeferralPolicy:
             if reason is None and deferred.table is None:
                 reason = self._begin(weight, state)
             lockstep = deferred.lockstep
-            # `lockstep` repeats the other DDP ranks' sparse update if only this rank cannot do it. A second optimizer
-            # or weight decay affects every rank, so then all ranks do a full update.
+            # Under DDP, `lockstep` reproduces the other ranks' sparse update if this rank alone cannot defer. A second
+            # optimizer or weight decay affects every rank, so then all ranks do a full update.
             if reason is None or other_optimizer or step.penalty:
                 lockstep = deferred.lockstep = None
             if lockstep is not None:

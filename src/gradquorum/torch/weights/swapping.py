@@ -98,8 +98,8 @@ def _pass_gradients_on(old: Tensor, successor: Tensor) -> None:
     old.register_hook(lambda grad: grad)
     old.register_post_accumulate_grad_hook(pass_on)
     _predecessors[id(successor), id(old)] = old
-    # `old` needs only its shape. Updates are not deferred while another tensor shares the table's memory, and a program
-    # can keep `old` alive for long, for example in a list of losses.
+    # Detach `old` from the memory, as it needs only its shape. Updates are not deferred while another tensor shares the
+    # table's memory, and a program can keep `old` alive for long, for example in a list of losses.
     if not is_held_by_pytorch(old):
         with _compat.undispatched():
             old.data = old.new_zeros(()).expand(old.shape)
@@ -135,7 +135,9 @@ def run_with_predecessors(
             total = totals[place]
             totals[place] = part if total is None else total + part
     if not allow_unreachable and any(total is None for total in totals):
-        raise RuntimeError("grad: expected each input to have been used in the graph; otherwise set allow_unused=True")
+        raise RuntimeError(
+            "grad: one of the inputs was not used in the graph; set allow_unused=True if this is intended"
+        )
     return tuple(totals)
 
 

@@ -23,7 +23,7 @@ from gradquorum.torch.weights.base import NEED_NO_VALUES, MemberWeight, find, lo
 from gradquorum.torch.weights.gradients import KeyedGradient
 
 CONVERSIONS = frozenset({"to", "cpu", "cuda", "float", "double", "half", "bfloat16", "type", "type_as"})
-"""The conversion functions. They need the values of their first argument only."""
+"""The conversion functions. They use only the dtype and device of any argument after the first."""
 
 
 class Fetched(NamedTuple):
@@ -158,7 +158,9 @@ class TableWeight(AbstractTableWeight):
         """Create the weight of a member, after checking that the member is a table."""
         table = check_member("name", check_params(params), member)
         if len(table.shape) != 2:
-            raise InvalidArgumentError(f"name: expected a table [rows, dim], got {member!r} of {list(table.shape)}")
+            raise InvalidArgumentError(
+                f"name: expected a table [rows, dim], got {member!r} of shape {list(table.shape)}"
+            )
         self: TableWeight = super().__new__(cls, empty_like_table(table), requires_grad)
         self.params, self.member, self.table, self.fetched = params, member, table, None
         return self
@@ -200,7 +202,7 @@ class TableWeight(AbstractTableWeight):
             return lost_write(self.member)
         return InvalidArgumentError(
             f"{name}: expected a tensor with values, got the weight {self.member!r}, whose table is in Parameters; "
-            "call its module with ids, or name the module in make_replica(whole=)"
+            "call its module with ids, or list the module in make_replica(whole=)"
         )
 
     def _arguments(self, memo: Any) -> tuple[Any, ...]:
