@@ -114,7 +114,7 @@ def test_lag_that_the_policy_does_not_weigh_is_rejected(make, staleness):
     accept(acc, [0], [1.0])
     lag = 2**64 if staleness == gq.Weighted() else 3
     state = with_header(acc.state_dict(), lambda header: header["log"][0].update(lag=lag))
-    refused(make, state, "expected a lag that", staleness=staleness)
+    refused(make, state, "cannot weight a gradient with lag", staleness=staleness)
 
 
 @pytest.mark.parametrize("flag", [np.zeros(1, np.uint8), np.ones(2, np.uint8), np.array(["yes"]), np.ones(1)], ids=repr)

@@ -128,7 +128,7 @@ def test_truncated_file_is_rejected_wherever_it_ends(saved):
     acc = build()
     for length in [*range(0, len(whole), 97), len(whole) - 1]:
         path.write_bytes(whole[:length])
-        with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="expected a checkpoint"):
+        with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="is not a gradquorum checkpoint"):
             acc.load(path)
     path.write_bytes(whole)
     acc.load(path)
@@ -140,10 +140,10 @@ def test_foreign_file_is_rejected(saved):
     path, build = saved
     acc = build()
     save_file({"weight": np.zeros(3)}, path)
-    with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="expected a checkpoint of gradquorum"):
+    with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="is not a gradquorum checkpoint"):
         acc.load(path)
     path.write_bytes(b"\x80\x04\x95 this is no checkpoint but might be a pickle")
-    with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="expected a checkpoint of gradquorum"):
+    with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="is not a gradquorum checkpoint"):
         acc.load(path)
 
 
@@ -279,7 +279,7 @@ def test_dense_gradient_of_more_dims_than_declared_is_rejected(make):
 
 def test_array_of_no_gradient_is_rejected(make):
     state = make.sparse().state_dict()
-    with pytest.raises(gq.InvalidArgumentError, match="expected no arrays beside"):
+    with pytest.raises(gq.InvalidArgumentError, match=r"unexpected array .* belongs to no gradient"):
         make.sparse().load_state_dict({**state, "log.0.0.rows": np.ones((1, 1))})
 
 
@@ -327,5 +327,5 @@ def test_files_need_no_safetensors_package(make, tmp_path, monkeypatch):
 def test_worker_that_cannot_be_written_is_an_error_and_nothing_has_changed(make, worker):
     acc = make.sparse()
     accept(acc, [0], [1.0], worker=worker)
-    with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="state: expected workers"):
+    with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="state: a worker's name cannot be encoded"):
         acc.state_dict()

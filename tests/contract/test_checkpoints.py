@@ -305,7 +305,10 @@ def test_state_taken_while_others_apply_and_take_holds_whole_moments(make, run_t
 def test_state_of_another_spec_is_rejected_with_both_specs_printed(make):
     state = make.sparse("float32").state_dict()
     for other in (make.sparse("float64"), make.dense("float32"), make.sparse("float32", staleness=Window(1))):
-        with unchanged(other), pytest.raises(gq.InvalidArgumentError, match=r"expected one of .* got one of .*float32"):
+        with (
+            unchanged(other),
+            pytest.raises(gq.InvalidArgumentError, match=r"the state of .* got the state of .*float32"),
+        ):
             other.load_state_dict(state)
 
 

@@ -11,8 +11,8 @@ from tests.support import unchanged
 REFUSED = {
     "values without rows, declared": (
         lambda acc: acc.apply_grad([1, 2], [1.0, 2.0]),
-        "Shape mismatch: expected values rank at least 2, got 1; values have a row for each id: "
-        "for rows of one element write values[:, None]",
+        "Shape mismatch: expected values rank at least 2, got 1; values needs one row per id, "
+        "so for rows of one element, pass values[:, None]",
     ),
     "an id beyond": (
         lambda acc: acc.apply_grad([1, 10], [[1.0], [2.0]]),
@@ -20,14 +20,14 @@ REFUSED = {
     ),
     "too few values": (
         lambda acc: acc.apply_grad([1, 2], [[1.0]]),
-        "Expected 2 non-empty input values, got 1; give a row for each id",
+        "Expected 2 non-empty input values, got 1; pass one row per id",
     ),
     "no quorum": (
         lambda acc: acc.take_grad(0),
         "num_required must be positive, but was 0; pass the number of gradients to wait for, 1 or more",
     ),
     "exact": (lambda acc: acc.take_grad(1, exact=True), "exact=True: expected .* got one made with compact=True"),
-    "step": (lambda acc: acc.apply_grad([1], [[1.0]], local_step=[1]), "local_step must be scalar, got [1]; write the"),
+    "step": (lambda acc: acc.apply_grad([1], [[1.0]], local_step=[1]), "local_step must be scalar, got [1]; pass one"),
     "ragged": (lambda acc: acc.apply_grad([1, 2], [[1], [2, 3]]), "grad_values: expected an array, got a ragged list"),
 }
 
@@ -44,7 +44,7 @@ def test_rejection_of_a_sparse_call_says_what_to_do(make, what):
 def test_values_without_rows_in_a_round_that_has_them_expect_what_to_write(make):
     acc = make.sparse("float32", None)
     acc.apply_grad([1], [[1.0]])
-    words = r"^Shape mismatch: expected values rank 2, got 1; .*write values\[:, None\]$"
+    words = r"^Shape mismatch: expected values rank 2, got 1; .*pass values\[:, None\]$"
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=words):
         acc.apply_grad([1, 2], [1.0, 2.0])
     values = np.array([1.0, 2.0], np.float32)
@@ -91,7 +91,9 @@ def test_values_before_indices_when_both_are_integers_expect_the_order(make):
 
 def test_ids_and_values_of_a_batch_of_several_dims_expect_their_right_shapes(make):
     acc = make.sparse("float32", (10, 2))
-    words = r"received shape: \[4,3\]; for a batch of several dims reshape indices to \[n\] and values to \[n, \*row\]$"
+    words = (
+        r"received shape: \[4,3\]; for a multidimensional batch, reshape indices to \[n\] and values to \[n, \*row\]$"
+    )
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=words):
         acc.apply_grad(np.ones((4, 3), int), np.ones((4, 3, 2), np.float32))
 
@@ -111,7 +113,7 @@ def test_ids_of_floats_with_rows_of_integers_expect_no_word_of_the_order(make):
 
 def test_array_that_numpy_made_of_no_ids_expect_what_to_give_instead(make):
     acc = make.sparse("float32", (10, 1))
-    with unchanged(acc), pytest.raises(gq.InvalidDTypeError, match=r"got float64; for no ids at all give \[\]$"):
+    with unchanged(acc), pytest.raises(gq.InvalidDTypeError, match=r"got float64; for an empty gradient, pass \[\]$"):
         acc.apply_grad(np.array([]), np.ones((0, 1), np.float32))
     assert acc.apply_grad([], np.ones((0, 1), np.float32))
 
@@ -119,7 +121,7 @@ def test_array_that_numpy_made_of_no_ids_expect_what_to_give_instead(make):
 @pytest.mark.parametrize("on_full", ["raise", "block"])
 def test_gradient_above_the_whole_budget_expect_no_advice_to_take_first(make, on_full):
     acc = make.sparse("float32", max_bytes=8, on_full=on_full)
-    with unchanged(acc), pytest.raises(gq.ResourceExhaustedError, match=r"no take can make room for it$"):
+    with unchanged(acc), pytest.raises(gq.ResourceExhaustedError, match=r"the gradient alone exceeds max_bytes$"):
         acc.apply_grad([0], [[1.0]])
 
 
@@ -139,5 +141,5 @@ def test_sparse_gradient_for_a_dense_member_or_accumulator_expect_what_it_takes(
         gq.InvalidArgumentError, match=f"^bias: {words}this member is dense: declare it with SparseSpec"
     ):
         group.apply({"bias": SPARSE[gradient]})
-    with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=f"^{words}make a SparseConditionalAccumulator"):
+    with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=f"^{words}use a SparseConditionalAccumulator"):
         acc.apply_grad(SPARSE[gradient])

@@ -121,7 +121,7 @@ def test_group_apply_of_which_one_member_is_bad_changes_nothing(group, bad):
 
 @pytest.mark.parametrize("member", SPECS)
 def test_group_apply_of_a_member_without_a_gradient_says_to_leave_it_out(group, member):
-    with unchanged(group), pytest.raises(gq.InvalidArgumentError, match=f"{member}: .*got None; leave out a member"):
+    with unchanged(group), pytest.raises(gq.InvalidArgumentError, match=f"{member}: .*got None; omit a member"):
         group.apply({member: None})
 
 

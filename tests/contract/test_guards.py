@@ -140,7 +140,7 @@ def test_max_bytes_is_the_most_that_may_be_held(make):
         accept(make.sparse("float32", max_bytes=1), np.arange(10), ROWS)
     need = caught.value.needed_bytes
     accept(make.sparse("float32", max_bytes=need), np.arange(10), ROWS)
-    with pytest.raises(gq.ResourceExhaustedError, match="no take can make room"):
+    with pytest.raises(gq.ResourceExhaustedError, match="alone exceeds max_bytes"):
         accept(make.sparse("float32", max_bytes=need - 1), np.arange(10), ROWS)
 
 

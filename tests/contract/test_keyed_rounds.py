@@ -71,7 +71,7 @@ def test_engines_send_an_id_to_the_shard_that_has_its_row(engine, num_parts):
 def test_keyed_belongs_to_the_spec():
     assert len({KEYED, PLAIN, pickle.loads(pickle.dumps(KEYED)), copy.deepcopy(KEYED)}) == 2
     assert pickle.loads(pickle.dumps(KEYED)).keyed and "keyed" in repr(KEYED)
-    with pytest.raises(gq.InvalidArgumentError, match=r"has no size.*write \(None, 2\)"):
+    with pytest.raises(gq.InvalidArgumentError, match=r"no fixed number of rows.*pass \(None, 2\)"):
         gq.SparseSpec("float32", (5, 2), keyed=True)
 
 

@@ -117,7 +117,7 @@ def test_take_is_hopeless_when_deferred_gradients_could_serve_it_only_a_round_la
     acc.set_global_step(1)
     late(acc, [0], [1.0], 1, worker="a")
     leaving.leave()
-    with unchanged(acc), pytest.raises(gq.UnavailableError, match="1 can come at most"):
+    with unchanged(acc), pytest.raises(gq.UnavailableError, match="at most 1 are possible"):
         acc.take_grad(2, timeout=0)
 
 

@@ -236,7 +236,7 @@ def test_timeout_error_carries_and_prints_the_figures(acc):
 def test_timeout_error_names_the_older_takes_that_come_first(acc):
     older = acc.submit_take(5), acc.submit_take(2)
     accept(acc, [0], [1.0])
-    with pytest.raises(gq.DeadlineExceededError, match="older takes come first: 2, of which the oldest needs 5"):
+    with pytest.raises(gq.DeadlineExceededError, match=r"calls in the queue: 2 \(the oldest needs 5\)"):
         acc.take_grad(1, timeout=0)
     assert all(take.cancel() for take in older)
 

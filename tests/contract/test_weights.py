@@ -33,7 +33,7 @@ def test_a_weight_may_be_an_array_without_dimensions(make):
 
 @pytest.mark.parametrize(
     ("weight", "words"),
-    [(np.ones(2), r"shape \[2\]; write its \.sum\(\)"), (np.array(True), "a number"), (np.array(1j), "a number"),
+    [(np.ones(2), r"shape \[2\]; pass its \.sum\(\)"), (np.array(True), "a number"), (np.array(1j), "a number"),
      (np.array(-1), "expected 0, or a finite number above 0"), (np.array(NAN), "got nan")],
     ids=str,
 )  # fmt: skip

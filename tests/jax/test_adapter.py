@@ -277,7 +277,7 @@ def test_odd_arguments_are_rejected_and_nothing_is_taken(make):
         (lambda: jax.jit(lambda copy: gqj.apply_grad(acc, (IDS, ROWS), copy=copy))(True), "expected True in a traced"),
         (lambda: gqj.take_grad("acc", 1), "got str"),
         (lambda: gqj.apply_grad("acc", (IDS, ROWS)), "got str"),
-        (lambda: gqj.apply_grad(group, (IDS, ROWS)), "a group takes a mapping"),
+        (lambda: gqj.apply_grad(group, (IDS, ROWS)), "pass a dict from member names"),
     ]:
         with unchanged(acc), unchanged(group), pytest.raises(gq.InvalidArgumentError, match=words):
             call()

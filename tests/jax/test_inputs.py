@@ -163,7 +163,10 @@ def test_bcoo_in_a_group_and_arrays_for_dense_members(make):
 
 
 BAD = {
-    "two sparse dims": (lambda: sparse.BCOO.fromdense(jnp.eye(10, 2)), "n_sparse=2, n_batch=0; make it with n_dense=1"),
+    "two sparse dims": (
+        lambda: sparse.BCOO.fromdense(jnp.eye(10, 2)),
+        "n_sparse=2, n_batch=0; create it with n_dense=1",
+    ),
     "batched": (lambda: sparse.BCOO.fromdense(jnp.ones((10, 2)), n_batch=1, n_dense=0), "n_batch=1"),
     "another table": (lambda: bcoo(num_rows=12), "expected shape dim 0 to be 10, got 12"),
     "beyond the padding": (lambda: bcoo([7, 11, 1]), "index is 11 exceeded 10"),

@@ -164,7 +164,7 @@ def test_option_that_is_added_later_rejects_no_file(monkeypatch, version, name):
 def test_option_that_is_added_later_counts_where_it_is_used(monkeypatch, version):
     with samples.make("dense") as acc:
         add_option(monkeypatch, 6)
-        with pytest.raises(gq.InvalidArgumentError, match=r"expected one of .*new=6\), got one of .*'strict'\)"):
+        with pytest.raises(gq.InvalidArgumentError, match=r"the state of .*new=6\), got the state of .*'strict'\)"):
             acc.load(FILES[version] / "dense.safetensors")
 
 
@@ -202,5 +202,5 @@ def test_state_loads_into_a_round_of_its_own_policy_only(version, saved):
         if name == saved:
             make(policy).load_state_dict(state)
         else:
-            with pytest.raises(gq.InvalidArgumentError, match="state: expected one of"):
+            with pytest.raises(gq.InvalidArgumentError, match="state: expected the state of"):
                 make(policy).load_state_dict(state)

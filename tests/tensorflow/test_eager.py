@@ -50,7 +50,7 @@ def test_values_of_another_dtype_are_rejected_with_the_cast_of_tensorflow(tf, gq
         (gqtf.SparseConditionalAccumulator(tf.float32), tf.errors.InvalidArgumentError),
         (gq.SparseConditionalAccumulator(tf.float32), gq.InvalidDTypeError),
     ):
-        with pytest.raises(error, match=r"float64; write tf\.cast\(values, tf\.float32\)"):
+        with pytest.raises(error, match=r"float64; use tf\.cast\(values, tf\.float32\)"):
             acc.apply_grad([1], tf.ones([1, 1], tf.float64))
 
 

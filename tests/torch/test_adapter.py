@@ -138,7 +138,7 @@ def test_group_gradient_that_was_taken_can_be_submitted_again(make):
 def test_what_is_no_accumulator_is_rejected(make):
     weight = embedding_with_gradient().weight
     group = make.group({"emb": gq.SparseSpec("float32", (10, 2))})
-    with unchanged(group), pytest.raises(gq.InvalidArgumentError, match="a group takes a mapping"):
+    with unchanged(group), pytest.raises(gq.InvalidArgumentError, match="pass a dict from member names"):
         gqt.apply_grad(group, weight)
     with unchanged(group), pytest.raises(gq.InvalidArgumentError, match="got 'other'"):
         gqt.apply_grad(group, {"other": weight})
@@ -347,7 +347,7 @@ def test_worker_of_sync_replicas_takes_parameters():
 def test_values_of_a_parameter_are_no_gradient(make):
     weight = torch.nn.Parameter(torch.ones(10, 2))
     for apply in (make.dense("float32", (10, 2)).apply_grad, make.sparse("float32").apply_indexed_slices_grad):
-        with pytest.raises(gq.InvalidArgumentError, match=r"give its \.grad"):
+        with pytest.raises(gq.InvalidArgumentError, match=r"pass its \.grad"):
             apply(weight)
 
 

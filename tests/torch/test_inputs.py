@@ -189,7 +189,7 @@ SPARSE = {
     "no sparse dim": (lambda: torch.sparse_coo_tensor(torch.empty(0, 1), torch.ones(1, 10, 2)), "got 0"),
     "csr": (lambda: torch.eye(10, 2).to_sparse_csr(), "sparse_csr"),
     "bsr": (lambda: torch.eye(10, 2).to_sparse_bsr((1, 1)), "sparse_bsr"),
-    "dense": (lambda: torch.eye(10, 2), r"strided; write grad.to_sparse\(1\).*, or call gradquorum.torch.apply_grad"),
+    "dense": (lambda: torch.eye(10, 2), r"strided; use grad.to_sparse\(1\).*, or call gradquorum.torch.apply_grad"),
 }
 
 
@@ -231,7 +231,7 @@ VALUES = {
     "jagged": (lambda: torch.nested.nested_tensor(list(rows()), layout=torch.jagged), "layout jagged"),
     "meta": (lambda: torch.ones((3, 2), device="meta"), "data in memory"),
     "float8": (lambda: torch.ones(3, 2).to(torch.float8_e4m3fn), "float8_e4m3fn"),
-    "sparse": (lambda: torch.eye(3, 2).to_sparse(1), "sparse_coo; give a sparse gradient"),
+    "sparse": (lambda: torch.eye(3, 2).to_sparse(1), "sparse_coo; pass a sparse gradient"),
     "nested": (lambda: torch.nested.nested_tensor([torch.ones(2), torch.ones(1)]), "data in memory"),
     "float64": (lambda: torch.ones(3, 2, dtype=torch.float64), r"float32.*float64.*\.to\(torch\.float32\)"),
     "bool": (lambda: torch.ones(3, 2, dtype=torch.bool), "bool"),

@@ -36,7 +36,7 @@ def test_max_bytes_of_a_server_rejects_what_does_not_fit_and_loses_nothing(tmp_p
         assert taken.num_gradients == count
         del taken
         accept(other, np.arange(1000), ROWS)
-        with pytest.raises(gq.ResourceExhaustedError, match=r"no take can make room for it$"):
+        with pytest.raises(gq.ResourceExhaustedError, match=r"the gradient alone exceeds max_bytes$"):
             other.apply_grad(np.arange(10_000), np.ones((10_000, *ROWS.shape[1:]), np.float32))
 
 

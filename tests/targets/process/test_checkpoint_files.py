@@ -278,7 +278,7 @@ def test_worker_that_cannot_be_saved_is_rejected_before_it_is_in_the_way(folder,
     with serving(folder, every=0) as server:
         acc = sparse(server)
         for call in (acc.worker, acc.last_sequence, lambda name: apply(acc, [0], [1.0], worker=name)):
-            with pytest.raises(gq.InvalidArgumentError, match="worker: expected one that JSON can hold"):
+            with pytest.raises(gq.InvalidArgumentError, match="worker: the name cannot be encoded as JSON"):
                 call(worker)
         accept(acc, [0], [1.0], worker=-(2**70))
 

@@ -69,7 +69,7 @@ def test_name_that_was_opened_with_another_spec_first_can_be_opened_anyway(ray_c
     for actor in (*acc._target._client.shards, acc._target._client.coordinator):  # as when the cluster is shut down
         ray_cluster.kill(actor)
     wait_until(lambda: find_coordinator(name) is None, "the end of the coordinator")
-    with pytest.raises(gq.InvalidArgumentError, match="state: expected one of"):
+    with pytest.raises(gq.InvalidArgumentError, match="state: expected the state of"):
         sparse(6)
     again = sparse(5)
     assert again.num_accumulated() == 1

@@ -55,8 +55,7 @@ def check_accepted(accepted: Mapping[Worker, int], log: Sequence[Contribution], 
     total = sum(accepted.values())
     if total > number or any(accepted.get(worker, 0) < count for worker, count in named.items()):
         raise InvalidArgumentError(
-            f"state: expected per-worker gradient counts of at least {named} and at most {number} in total, "
-            f"got {accepted}"
+            f"state: expected {number} gradients, including the per-worker counts {named}, got the counts {accepted}"
         )
     if options.max_per_worker is None:
         return

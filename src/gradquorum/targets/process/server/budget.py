@@ -119,7 +119,7 @@ class MemoryBudget:
                     return
                 self._server_ended.wait(seconds)
                 if handle.closed:  # Check this first, because a closing server also shuts the channel down.
-                    raise CancelledError("apply was cancelled while it waited for room")
+                    raise CancelledError("apply was cancelled while it waited for memory")
                 if peer.channel.at_end:  # An apply that the client has abandoned must not count.
                     raise BrokenChannel("the client has given up")
         finally:
