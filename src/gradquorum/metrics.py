@@ -33,12 +33,15 @@ _OTHERS = "(other)"
 _OVERVIEW_METRICS: dict[str, tuple[str, Callable[[Overview], int | None]]] = {
     "step": ("Global step of the accumulator.", lambda overview: overview.step),
     "published_step": ("Step whose parameters workers may read.", lambda overview: overview.published_step),
-    "accumulated_gradients": ("Gradients in the open round.", lambda overview: overview.num_gradients),
-    "required_gradients": ("Gradients that the oldest waiting take needs.", lambda overview: overview.num_required),
+    "accumulated_gradients": ("Gradients in the current round.", lambda overview: overview.num_gradients),
+    "required_gradients": ("Quorum of the oldest waiting take_grad call.", lambda overview: overview.num_required),
     "live_workers": ("Named workers that have joined and not left.", lambda overview: len(overview.workers)),
-    "missing_workers": ("Workers without a gradient in the open round.", lambda overview: len(overview.missing)),
-    "undelivered_rounds": ("Rounds that wait for the next take.", lambda overview: overview.num_undelivered),
-    "held_bytes": ("Memory of all gradients that no take has received.", lambda overview: overview.num_bytes),
+    "missing_workers": ("Workers without a gradient in the current round.", lambda overview: len(overview.missing)),
+    "undelivered_rounds": (
+        "Completed rounds not yet returned by take_grad.",
+        lambda overview: overview.num_undelivered,
+    ),
+    "held_bytes": ("Memory of all gradients not yet returned by take_grad.", lambda overview: overview.num_bytes),
     "taken_gradients_total": ("Gradients in all rounds that were taken.", lambda overview: overview.num_taken_ever),
     "stale_gradients_total": ("Gradients dropped as stale.", lambda overview: overview.num_stale_ever),
 }
@@ -47,14 +50,17 @@ _SAVE_METRICS: dict[str, tuple[str, Callable[[RoundStatus], int]]] = {
     "failed_saves_total": ("Failed saves of the accumulator.", lambda status: status.num_failed_saves),
 }
 _TIME_METRICS: dict[str, tuple[str, Callable[[Stats], float]]] = {
-    "wait_seconds_total": ("Time that takes waited for their quorum.", lambda stats: stats.wait_seconds),
-    "merge_seconds_total": ("Time from a quorum to the delivery of its mean.", lambda stats: stats.merge_seconds),
-    "update_seconds_total": ("Time from a delivery to the next publication.", lambda stats: stats.update_seconds),
+    "wait_seconds_total": ("Time that take_grad waited for a quorum.", lambda stats: stats.wait_seconds),
+    "merge_seconds_total": ("Time from reaching a quorum to returning the mean.", lambda stats: stats.merge_seconds),
+    "update_seconds_total": ("Time from returning a mean to publishing a step.", lambda stats: stats.update_seconds),
 }
 _WORKER_METRICS: dict[str, tuple[str, Callable[[WorkerStats], float | None]]] = {
-    "median_delay_seconds": ("Median time from a publication to its gradient.", lambda worker: worker.median_delay),
+    "median_delay_seconds": (
+        "Median time from publishing a step to receiving the worker's gradient.",
+        lambda worker: worker.median_delay,
+    ),
     "p95_delay_seconds": (
-        "95th percentile of the time from a publication to its gradient.",
+        "95th percentile of the time from publishing a step to receiving the worker's gradient.",
         lambda worker: worker.p95_delay,
     ),
     "last_heard_seconds": ("Time since the worker's last gradient.", lambda worker: worker.last_heard),
@@ -79,7 +85,7 @@ class ServerCollector(Collector):  # type: ignore[misc] # mypy skips its package
         UnavailableError: no server is running there, or the key is wrong.
 
     Threads:
-        Thread-safe. Each scrape queries the server, which replies immediately even while takes are blocked.
+        Thread-safe. Each scrape queries the server, which replies immediately even while `take_grad` is blocked.
 
     Example:
         >>> import gradquorum as gq

@@ -126,9 +126,9 @@ def take_shards(
 def watch(accumulator: AbstractAccumulator[Any], calls: Mapping[W, Any]) -> None:
     """Treat each worker as live while its Ray call is pending.
 
-    A worker leaves when its call finishes. If the call failed, and `take_grad` can no longer reach its quorum, its
-    `UnavailableError` includes the cause: "left: 3 raised ValueError: ...". For a task, pass the task's own reference.
-    For an actor, pass the reference of any pending call.
+    A worker leaves when its call finishes. If the call failed, and `take_grad` can no longer reach its quorum, the
+    resulting `UnavailableError` includes the cause: "left: 3 raised ValueError: ...". For a task, pass the task's own
+    reference. For an actor, pass the reference of any pending call.
 
     Args:
         accumulator: an accumulator or group on Ray, created with `expected_workers` and `max_per_worker`.
@@ -156,5 +156,5 @@ def _on_ray(accumulator: AbstractAccumulator[Any]) -> RayTarget:
 
     target = target_of(accumulator)
     if not isinstance(target, (RayTarget, PendingTarget)):
-        raise InvalidArgumentError(f"accumulator: expected one on Ray, got {accumulator!r}")
+        raise InvalidArgumentError(f"accumulator: expected an accumulator on Ray, got {accumulator!r}")
     return target

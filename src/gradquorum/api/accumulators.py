@@ -33,7 +33,8 @@ R = TypeVar("R")
 class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
     """Abstract base class of the sparse and dense accumulators.
 
-    Source: `tf.compat.v1.ConditionalAccumulatorBase`. There is no `accumulator_ref`, because there is no graph.
+    Source: the TensorFlow equivalent is `tf.compat.v1.ConditionalAccumulatorBase`. This class has no
+    `accumulator_ref`, because there is no graph.
     """
 
     _member: SparseSpec | DenseSpec
@@ -117,9 +118,9 @@ class ConditionalAccumulatorBase(AbstractAccumulator[R], Generic[R]):
             (array([1, 3]), array([ 5.5, 30. ], dtype=float32))
 
         Source:
-            TensorFlow's `SparseAccumulatorTakeGradient` and `AccumulatorTakeGradient`. Unlike in TensorFlow, the ids
-            are always sorted and unique, and the round closes as soon as it reaches its quorum: a gradient that
-            arrives before the waiting take wakes up is not included in the result.
+            The TensorFlow equivalents are `SparseAccumulatorTakeGradient` and `AccumulatorTakeGradient`. Unlike in
+            TensorFlow, the ids are always sorted and unique. The round also closes as soon as it reaches its quorum, so
+            a gradient that arrives before the waiting take wakes up is not included in the result.
         """
         return self._take(num_required, timeout, exact)
 
@@ -246,8 +247,8 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
         0
 
     Source:
-        `tf.compat.v1.SparseConditionalAccumulator` of TensorFlow 2.21. With float32 or float64 and sorted, unique ids,
-        the results are bitwise identical, except that TensorFlow flushes subnormal numbers to zero.
+        The equivalent in TensorFlow 2.21 is `tf.compat.v1.SparseConditionalAccumulator`. With float32 or float64 and
+        sorted, unique ids, the results are bitwise identical, except that TensorFlow flushes subnormal numbers to zero.
     """
 
     _member: SparseSpec
@@ -349,7 +350,7 @@ class SparseConditionalAccumulator(ConditionalAccumulatorBase[SparseGradient]):
             ApplyReceipt(STALE, step=3, num_accumulated=0, lag=1)
 
         Source:
-            TensorFlow's `SparseAccumulatorApplyGradient`, which drops stale gradients silently.
+            The TensorFlow equivalent is `SparseAccumulatorApplyGradient`, which drops stale gradients silently.
         """
         if grad_shape is None:
             receipt = self._apply_plain(grad_indices, grad_values, local_step, worker, sequence, weight, copy, timeout)
@@ -460,7 +461,7 @@ class ConditionalAccumulator(ConditionalAccumulatorBase[NDArray[Any]]):
         array([2., 3.], dtype=float32)
 
     Source:
-        `tf.compat.v1.ConditionalAccumulator` of TensorFlow 2.21.
+        The equivalent in TensorFlow 2.21 is `tf.compat.v1.ConditionalAccumulator`.
     """
 
     _member: DenseSpec
@@ -534,7 +535,7 @@ class ConditionalAccumulator(ConditionalAccumulatorBase[NDArray[Any]]):
                 Nothing has changed.
             InvalidDTypeError: the dtype cannot be converted, as from complex to real. Nothing has changed.
         """
-        step = check_step(local_step, "for (indices, values) make a SparseConditionalAccumulator")
+        step = check_step(local_step, "for (indices, values), use a SparseConditionalAccumulator")
         gradient = check_dense(self._member, "", grad)
         return self._apply((gradient,), step, worker, sequence, weight, copy, timeout)
 

@@ -39,7 +39,7 @@ class Autosave:
         self._saved = self._content() if is_saved else None
         self._finalizer = weakref.finalize(owner, self._finish_in_thread)
         self._finalizer.atexit = False
-        atexit.register(self._finish_unclosed)  # The last handler runs first, so the store will still be open.
+        atexit.register(self._finish_unclosed)  # Handlers run in reverse order, so the store will still be open.
 
     def _content(self) -> tuple[int, int]:
         """Return a value that changes whenever the tables may have changed."""
@@ -79,7 +79,7 @@ class Autosave:
             return
         if self._every is not None:
             _logger.warning(
-                "the latest changes are lost: the parameters of step %d end unsaved, because %s is written only at "
+                "the latest changes are lost: the parameters of step %d were not saved, because %s is written only at "
                 "multiples of checkpoint_every=%d. To keep the changes, call save before the parameters are closed",
                 *(content[0], self.folder, self._every),
             )
@@ -107,7 +107,7 @@ class Autosave:
     def _finish_unclosed(self) -> None:
         """Call `finish` for parameters that were never closed. Log any error, because no caller could catch it."""
         self.stop()
-        # A forked child must not save its parent's tables. A missing folder was probably temporary, and stays deleted.
+        # A forked child must not save its parent's tables. A missing folder was probably temporary: do not recreate it.
         if os.getpid() != self._process or not os.path.exists(self.folder):
             return
         try:

@@ -90,8 +90,8 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
             raise InvalidArgumentError(f"shared_name: expected a string, got {shared_name!r}")
         if shared_name in REDUCTIONS:  # A likely mistake, because `SparseSpec` has the reduction in third place.
             raise InvalidArgumentError(
-                f"shared_name: expected a name, got the reduction type {shared_name!r}; pass it as reduction_type=, "
-                "for a group in each spec"
+                f"shared_name: expected a name, got the reduction type {shared_name!r}; pass it as reduction_type= "
+                "(for a group, in each member's spec)"
             )
         self._spec = spec
         self._name = name.rsplit("/", 1)[-1]
@@ -470,7 +470,7 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         try:
             state = f"step {self.global_step}, {self.num_accumulated()} accumulated"
         except ClosedError:
-            state = "closed" if self.closed else "of another process"
+            state = "closed" if self.closed else "owned by another process"
         except UnavailableError:
             state = "its server is gone"
         return f"<{self._name} {self._spec.summary()}: {state}>"
@@ -539,7 +539,9 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
         if worker is not None:
             worker = check_worker(worker)
         elif self._needs_worker:
-            raise InvalidArgumentError("worker: expected a name, as order='worker' or max_per_worker is set; got None")
+            raise InvalidArgumentError(
+                "worker: expected a name, got None; order='worker' and max_per_worker require one"
+            )
         if sequence is not None:
             sequence = check_sequence(worker, sequence)
         if type(weight) is not float or weight != 1.0:
@@ -584,8 +586,8 @@ class AbstractAccumulator(AbstractReceiver, ABC, Generic[R]):
             )
         if exact and self._spec.options.compact:
             raise InvalidArgumentError(
-                "exact=True: expected an accumulator made with compact=False, got one made with compact=True, which "
-                "may already have merged more than num_required gradients; create it with compact=False"
+                "exact=True is not supported with compact=True, because the accumulator may already have merged more "
+                "than num_required gradients; create the accumulator with compact=False"
             )
         return number
 

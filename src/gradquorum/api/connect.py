@@ -91,6 +91,7 @@ def attach(shared_name: str, target: TargetLike | None = None) -> Any:
     if kind is None:
         opened.close(False)
         raise InvalidArgumentError(
-            f"shared_name {shared_name!r}: it was created by {spec.kind}, a class of your own; call its constructor"
+            f"shared_name {shared_name!r}: the accumulator was created by the user-defined class {spec.kind}; call "
+            "that class's constructor instead"
         )
     return kind._attached(spec, shared_name, shared_name, opened)

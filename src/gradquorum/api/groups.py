@@ -198,7 +198,7 @@ def _check_members(members: object) -> dict[str, SparseSpec | DenseSpec]:
         raise InvalidArgumentError(f"members: expected a mapping of one or more specs, got {members!r}")
     for name, spec in members.items():
         if not isinstance(name, str) or not name:
-            raise InvalidArgumentError(f"members: expected names, got {name!r}")
+            raise InvalidArgumentError(f"members: expected non-empty strings as names, got {name!r}")
         if not isinstance(spec, SparseSpec | DenseSpec):
             raise InvalidArgumentError(f"members[{name!r}]: expected SparseSpec or DenseSpec, got {spec!r}")
     return dict(members)

@@ -75,12 +75,12 @@ def offer(accumulator: object, gradient: object, options: Mapping[str, object]) 
     """
     if not isinstance(accumulator, AbstractReceiver):
         raise InvalidArgumentError(
-            f"accumulator: expected an accumulator, a group or a worker of one, got {type(accumulator).__name__}"
+            f"accumulator: expected an accumulator, a group or a worker handle, got {type(accumulator).__name__}"
         )
     if accumulator._member is not None and isinstance(gradient, Mapping):
         raise InvalidArgumentError(
-            f"accumulator: expected a group, or a worker of one, for a mapping, got {type(accumulator).__name__}; "
-            "pass the gradient itself"
+            "accumulator: a mapping of gradients requires a group or a group's worker, got "
+            f"{type(accumulator).__name__}; pass the gradient itself"
         )
     return accumulator._receive(gradient, **options)
 

@@ -61,7 +61,8 @@ class Parameters:
         seed: any integer. A random initial value depends only on the seed, the member, the id and the column.
         max_norm: if set, clip each merged gradient to this global norm.
         checkpoint: a folder that only this training run uses. If it contains a checkpoint, that is loaded and `init` is
-            ignored. On Ray, all nodes must be able to access the folder, and the first `update` saves if it is empty.
+            ignored. On Ray, all nodes must be able to access the folder, and the first `update` saves if the folder is
+            empty.
         checkpoint_every: save to `checkpoint` whenever the step is a multiple of this number. If None, changes are
             saved on `close`, on garbage collection or at exit. An automatic save raises `CheckpointError` rather than
             overwrite another run's checkpoint, or overwrite finite values with NaN or infinity.
@@ -119,7 +120,7 @@ class Parameters:
         if checkpoint_every is not None:
             checkpoint_every = check_count("checkpoint_every", checkpoint_every, or_none=True)
             if folder is None:
-                raise InvalidArgumentError("checkpoint_every: expected checkpoint= to be set to a folder; got None")
+                raise InvalidArgumentError("checkpoint_every requires checkpoint= to be set to a folder, got None")
         if folder is not None:
             check_names(tables)
             wait_for_dropped()
@@ -200,7 +201,7 @@ class Parameters:
         Raises:
             InvalidArgumentError: the member is not keyed. See `lookup` for other errors.
         """
-        settings.check_keyed("export_rows", self._tables, name, "call export for that")
+        settings.check_keyed("export_rows", self._tables, name, "use export instead")
         first = None if since is None else as_integer("since", since)
         return self._read(f"the rows of {name!r}", lambda reader: reader.export_rows(name, first))
 
@@ -217,12 +218,14 @@ class Parameters:
         Raises:
             InvalidArgumentError: the member is not keyed. See `lookup` for other errors.
         """
-        table = settings.check_keyed("contains", self._tables, name, "that has a row for each id below its size")
+        table = settings.check_keyed(
+            "contains", self._tables, name, "a fixed-size table has a row for each id below its size"
+        )
         checked = settings.check_ids(f"contains: {name}", table, ids)
         return self._read("the search", lambda reader: reader.contains(name, checked))
 
     def _read(self, what: str, read: Callable[[AbstractReader], R]) -> R:
-        """Call `read`, on the chief between two updates. `what` names the result in an out-of-memory error."""
+        """Call `read`. On the chief, it runs between two updates. `what` names the result in an out-of-memory error."""
         reader = self._open_reader()
         with memory_for(what):
             return self._open_store("export").between_updates(lambda: read(reader)) if self._is_owner else read(reader)
@@ -264,7 +267,7 @@ class Parameters:
         num_required, timeout = self._group._check_take(num_required, False), check_timeout(timeout)
         [acquired] = try_acquire(self._updating)
         if not acquired:
-            raise InvalidArgumentError("update: expected one at a time, but another update is still running")
+            raise InvalidArgumentError("update: another update is still running; run only one at a time")
         try:
             if autosave is not None:
                 autosave.before_update()
@@ -421,9 +424,7 @@ class Parameters:
         store = self._store
         self._open_reader()
         if store is None or not self._is_owner:
-            raise InvalidArgumentError(
-                f"{call}: expected the chief's Parameters, got a handle that only reads; call it on the chief"
-            )
+            raise InvalidArgumentError(f"{call}: this Parameters handle is read-only; call the method on the chief")
         return store
 
 
@@ -462,9 +463,7 @@ def check_updates(parameters: Parameters, group: object) -> None:
     """Raise unless this process owns the parameters and they belong to `group`."""
     parameters._open_store("update")
     if parameters._group is not group:
-        raise InvalidArgumentError(
-            f"update: expected Parameters of this very group, got those of {parameters._group!r}"
-        )
+        raise InvalidArgumentError(f"update: these Parameters belong to a different group, {parameters._group!r}")
 
 
 @contextlib.contextmanager
@@ -479,12 +478,14 @@ def memory_for(what: str) -> Iterator[None]:
 def _no_memory(what: str, error: MemoryError) -> MemoryError:
     if isinstance(error, ResourceExhaustedError):
         return error
-    return ResourceExhaustedError(f"Parameters: no memory for {what}, as under ulimit -v: {error}; nothing has changed")
+    return ResourceExhaustedError(
+        f"Parameters: not enough memory for {what} (check ulimit -v): {error}; nothing has changed"
+    )
 
 
 def _check_group(group: object) -> None:
     if not isinstance(group, AccumulatorGroup):
         raise InvalidArgumentError(
-            f"group: expected an AccumulatorGroup, got {type(group).__name__}; for one table write "
-            "AccumulatorGroup({'name': SparseSpec(dtype, shape)})"
+            f"group: expected an AccumulatorGroup, got {type(group).__name__}; for a single table, use "
+            f"AccumulatorGroup({'name': SparseSpec(dtype, shape)})"
         )

@@ -60,8 +60,8 @@ def reattach_arguments(handle: Handle) -> tuple[object, ...]:
     address = handle._target.address
     if address is None:
         raise TypeError(
-            f"a local {type(handle).__name__} lives in its process and cannot be pickled; to share it with other "
-            "processes, make it with target=, the address of a gradquorum.Server"
+            f"a local {type(handle).__name__} cannot be pickled; to share it with other processes, create it with "
+            "target= set to the address of a gradquorum.Server"
         )
     authkey = _authkey_for_spawn(address) if isinstance(address, str) else None
     return type(handle), handle._spec, handle._target.shared_name, handle._name, address, authkey

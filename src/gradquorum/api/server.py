@@ -86,7 +86,7 @@ class Server(AbstractServer):
     Threads:
         All methods are thread-safe. Each connection has one thread, which uses no CPU while idle. A finalizer or signal
         handler that interrupts the server in its own process may call `leave` and `close`, which then run in the
-        background. Any other call that it makes over the socket raises, because that call would deadlock.
+        background. Any other call over the socket from such code raises, because it would deadlock.
 
     Example:
         >>> import gradquorum as gq
@@ -252,10 +252,10 @@ class Server(AbstractServer):
         self.close()
 
     def __reduce__(self) -> NoReturn:
-        raise TypeError("a server lives in its process and cannot be pickled or copied; send its address")
+        raise TypeError("a Server cannot be pickled or copied; send its address instead")
 
     def __repr__(self) -> str:
         if self._service.is_foreign:
-            return f"<Server at {self.address}: of the parent process>"
-        state = "closed" if self._service.closing else f"{len(self._service.rounds.all())} rounds"
+            return f"<Server at {self.address}: owned by the parent process>"
+        state = "closed" if self._service.closing else f"{len(self._service.rounds.all())} accumulators"
         return f"<Server at {self.address}: {state}>"

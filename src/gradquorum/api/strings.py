@@ -55,7 +55,9 @@ def string_ids(strings: TensorLike | Iterable[object]) -> NDArray[np.int64]:
 def _as_objects(strings: object) -> NDArray[np.object_]:
     """Convert any supported container to a NumPy array of Python objects, without validating the elements."""
     if isinstance(strings, Set | Mapping):
-        raise InvalidArgumentError(f"strings: expected them in an order, got a {type(strings).__name__}; pass a list")
+        raise InvalidArgumentError(
+            f"strings: expected an ordered collection, got a {type(strings).__name__}; pass a list"
+        )
     if isinstance(strings, np.ma.MaskedArray):
         strings = strings.tolist()  # Masked values become None.
     elif hasattr(strings, "to_pylist") and not hasattr(strings, "columns"):  # Arrow to NumPy can lose a null.
@@ -74,15 +76,15 @@ def _encoded(value: Any, position: int, shape: tuple[int, ...]) -> bytes:
     except TypeError:
         remedy = f"convert each {type(value).__name__} to a string"
         if isinstance(value, int | np.integer):
-            remedy = "integers are ids already, or convert the column to strings"
+            remedy = "use integers directly as ids, or convert the column to strings"
         elif isinstance(value, float | np.floating) and not np.isnan(value):
             remedy = (
                 "these are floats, which lose the last digits of long ids; read the column as strings (dtype=str in "
                 "pandas), or as integers, which are ids already"
             )
         elif isinstance(value, list | tuple | np.ndarray):
-            remedy = "lists must have one length, or flatten them and keep their offsets"
+            remedy = "nested lists must have the same length; otherwise flatten them and keep their offsets"
         elif str(value) in _MISSING:
-            remedy = "fill missing values in, with '' for example"
+            remedy = "fill in missing values, for example with ''"
     where = [int(index) for index in np.unravel_index(position, shape)]
     raise InvalidArgumentError(f"strings: expected a string at {where}, got {value!r:.80}; {remedy}")

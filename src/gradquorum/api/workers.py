@@ -44,7 +44,7 @@ class AbstractWorker(AbstractReceiver):
         """The connection through which the worker joined. The accumulator gets a new one in a forked child."""
         if self._target.join(name):
             _logger.warning(
-                "worker %r is live over another connection, too, possibly from another process. Unless that process "
+                "worker %r is already active on another connection, possibly from another process. Unless that process "
                 "is about to exit, give each worker a unique name, or their gradients may be dropped as duplicates",
                 name,
             )
@@ -98,11 +98,11 @@ class AbstractWorker(AbstractReceiver):
 
     def _check_live(self) -> None:
         if not self._live:
-            raise ClosedError(f"worker {self._name!r} has left; ask for a new handle with worker({self._name!r})")
+            raise ClosedError(f"worker {self._name!r} has left; create a new handle with worker({self._name!r})")
         if self._target is not self._accumulator._target:
             raise ClosedError(
-                f"the handle of worker {self._name!r} belongs to the process that made it and this is a forked child "
-                f"of that one; call worker({self._name!r}) in the child instead"
+                f"the handle of worker {self._name!r} cannot be used in a forked child; call worker({self._name!r}) in "
+                "the child instead"
             )
 
     def _apply_next(
@@ -146,8 +146,8 @@ class AbstractWorker(AbstractReceiver):
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(
-            f"the handle of worker {self._name!r} belongs to whoever made it and cannot be pickled or copied; send the "
-            f"accumulator, and call its worker({self._name!r}) there"
+            f"the handle of worker {self._name!r} cannot be pickled or copied; send the accumulator instead, and call "
+            f"worker({self._name!r}) in the receiving process"
         )
 
     def __repr__(self) -> str:

@@ -34,10 +34,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if words[:1] == ["run"]:
         return run(words[1:])
 
-    from gradquorum.cli.memory import (
-        brief_memory_errors,
-        explain_out_of_memory,
-    )  # Importing it earlier would delay `run`.
+    # Importing this module earlier would delay `run`.
+    from gradquorum.cli.memory import brief_memory_errors, explain_out_of_memory
 
     try:
         with brief_memory_errors():
@@ -66,7 +64,7 @@ def _run(words: list[str]) -> int:
         package = (error.name or "").partition(".")[0]
         if package not in {"click", "rich"}:
             raise
-        print(f"gradquorum: {package} is missing: pip install click rich (the extra cli)", file=sys.stderr)
+        print(f"gradquorum: {package} is missing: pip install click rich (the 'cli' extra)", file=sys.stderr)
         return 1
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="replace")  # The terminal may be unable to show the words of `demo --text`.

@@ -39,7 +39,10 @@ def gradquorum(context: click.Context) -> None:
 @click.argument("words", nargs=-1, type=click.UNPROCESSED)
 @click.pass_context
 def run(context: click.Context, words: tuple[str, ...]) -> None:
-    """Run a program. This command exists to list `run` in the help; `main` normally starts it without click."""
+    """Run a program. This command exists to list `run` in the help.
+
+    Normally, `gradquorum.cli.main` calls the launcher directly and bypasses click.
+    """
     context.exit(launcher.run(list(words)))
 
 

@@ -73,7 +73,7 @@ def bench(
             for _ in acc.rounds(number):
                 ends.append(time.perf_counter())
     if not ends:
-        raise click.ClickException(f"no round has ended in {seconds} s; increase --seconds, or reduce --ids")
+        raise click.ClickException(f"no round finished within {seconds} s; increase --seconds, or reduce --ids")
     click.echo(f"{'':18}{'median':>12}{'99 %':>12}")
     _print_times("a worker's apply", np.concatenate(seconds_of_applies))
     _print_times("a round", np.diff([start, *ends]))

@@ -87,7 +87,7 @@ def _check_engine() -> str:
 
 def _check_processes() -> str:
     """Check that a server gives the right result, and that a worker process starts."""
-    require_processes("servers, pools and keyed tables", "all else works in one process")
+    require_processes("servers, pools and keyed tables", "everything else works in one process")
     with gq.Server() as server:
         # Naming the engine suppresses the warning that the reference engine is slow.
         if _merge(gq.engine_name, server.address) != _merge(gq.engine_name):
@@ -107,7 +107,7 @@ def _check_run() -> str:
     if fault := find_fault():
         raise RuntimeError(fault)
     if fault := why_no_ddp_exchange():
-        return f"can speed tables up, but DistributedDataParallel will send them whole, because {fault}"
+        return f"can speed tables up, but DistributedDataParallel will all-reduce whole tables, because {fault}"
     return "this PyTorch passes our check, so `gradquorum run` and `sparsify` can speed tables up"
 
 

@@ -48,17 +48,15 @@ def count_workers(workers: int | None, processes: int | None, on_ray: bool) -> i
         click.BadParameter: the options conflict, or Ray is not installed.
     """
     if workers is not None and processes is not None:
-        raise click.BadParameter(
-            "the workers are threads or processes: give one of the two", param_hint="'--processes'"
-        )
+        raise click.BadParameter("pass either --workers or --processes, not both", param_hint="'--processes'")
     if on_ray and processes is not None:
-        raise click.BadParameter("it goes with --workers, not with --processes", param_hint="'--ray'")
+        raise click.BadParameter("this option works with --workers, not with --processes", param_hint="'--ray'")
     if processes is not None:
-        require_processes("--processes", "give --workers, which starts threads")
+        require_processes("--processes", "use --workers, which starts threads")
     if on_ray:
         require_ray()
     if on_ray and importlib.util.find_spec("ray") is None:
-        raise click.BadParameter("it needs Ray: pip install ray", param_hint="'--ray'")
+        raise click.BadParameter("this option needs Ray: pip install ray", param_hint="'--ray'")
     return processes or workers or 4
 
 

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
-REMEDY = "free some memory, raise the limits (ulimit -v, ulimit -u), or ask for fewer workers or smaller sizes"
+REMEDY = "free some memory, raise the limits (ulimit -v, ulimit -u), or use fewer workers or smaller sizes"
 _SYMPTOMS = (
     "can't start new thread",  # There is no memory for the thread's stack.
     "can't allocate",  # A lock cannot be allocated.

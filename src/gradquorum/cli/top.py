@@ -87,7 +87,7 @@ def _watching(address: str, authkey_file: Path | None) -> Iterator[Callable[[], 
 
         require_ray()
         if authkey_file is not None:
-            raise click.BadParameter("it is for a server, not for Ray: leave it out", param_hint="'--authkey-file'")
+            raise click.BadParameter("this option is for a server, not for Ray: omit it", param_hint="'--authkey-file'")
         with status.joined_cluster():
             yield status.fetch_status
     else:

@@ -34,13 +34,13 @@ REPORTED = "reported"  # A process has printed its report.
 _NOTHING = "gradquorum: nothing was sped up: "
 _FINAL_MESSAGES = {
     REPORTED: "",
-    TAKEN_OVER: "gradquorum: tables were taken over, but their processes exited without a report; print "
+    TAKEN_OVER: "gradquorum: the processes that handled the tables exited without a report; print "
     "gradquorum.torch.explain() there",
     FAILED: "",
     NO_TABLE: "{}",
     OTHER_PYTHON: "gradquorum: no table was sped up: PyTorch ran in another Python, {}; install gradquorum there",
-    ENABLED: "gradquorum: no process has reported a step of an optimizer of torch.optim; fastai and Keras have "
-    "optimizers of their own",
+    ENABLED: "gradquorum: no process has reported a step of a torch.optim optimizer; fastai and Keras have "
+    "their own optimizers",
     STARTED: _NOTHING + "the program never imported PyTorch",
 }
 """The final message, by kind of entry. The first kind that is in the file wins, and its detail fills the braces."""

@@ -45,7 +45,7 @@ def find(words: list[str]) -> list[str]:
     if name.startswith("-"):
         raise LaunchError(
             f"expected --quiet, --no-defer or a program, got {name!r}; "
-            "give Python its options as in: gradquorum run python -u train.py"
+            "to pass options to Python, use: gradquorum run python -u train.py"
         )
     is_script = name.endswith((".py", ".pyc", ".pyw", ".pyz"))
     if is_script and os.path.exists(name):
@@ -62,7 +62,7 @@ def find(words: list[str]) -> list[str]:
     if name.endswith(".sh") or (interpreter and "python" not in interpreter):
         raise LaunchError(f"{name!r} is not a Python script; try: gradquorum run {interpreter or 'sh'} {name}")
     if os.path.isdir(name) and not os.path.exists(os.path.join(name, "__main__.py")):
-        raise LaunchError(f"{name!r} is a folder without a __main__.py; name the script in it")
+        raise LaunchError(f"{name!r} is a folder without a __main__.py; pass the path of a script instead")
     return [sys.executable, *words]
 
 

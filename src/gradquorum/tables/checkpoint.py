@@ -44,7 +44,7 @@ _PART_ROWS = 1 << 20
 _PIECE_BYTES = 1 << 19
 """The size of the pieces in which a file's rows are copied into a table."""
 SPLIT_BYTES = 1 << 20
-"""The size from which a byte array in `rest` is split. This applies only to arrays whose name is a number."""
+"""A byte array in `rest` is split if it has at least this size and its name is a number."""
 _SPLIT_PART_BYTES = 16_000_000
 TABLE_PREFIX = "table:"
 """The name prefix of the arrays in `rest` that `gradquorum.load_tables` returns. These arrays are always split."""
@@ -91,7 +91,7 @@ class SavedTable(msgspec.Struct, omit_defaults=True):
 
     def __post_init__(self) -> None:
         if (self.shape[0] < 0) != (self.keying is not None):
-            raise ValueError("expected the settings of a keyed table for a table without a size, and for no other")
+            raise ValueError("a table must have keyed settings if and only if it has no fixed size")
 
 
 class SplitArray(msgspec.Struct):
@@ -130,7 +130,7 @@ class Manifest(msgspec.Struct, omit_defaults=True):
 
     def describe(self) -> str:
         """Describe this checkpoint for an error message."""
-        return f"that of step {self.step}, saved by {self.writer}"
+        return f"a checkpoint of step {self.step}, saved by {self.writer}"
 
 
 def has_checkpoint(folder: str) -> bool:
@@ -149,7 +149,7 @@ def check_names(names: Iterable[str]) -> None:
     """Reject table names that cannot be stored in a manifest."""
     for name in names:
         if name != name.encode(errors="replace").decode():
-            raise InvalidArgumentError(f"checkpoint: expected members with names that UTF-8 can hold, got {name!r}")
+            raise InvalidArgumentError(f"checkpoint: member names must be encodable in UTF-8, got {name!r}")
 
 
 def try_writing(folder: str) -> None:
@@ -159,10 +159,10 @@ def try_writing(folder: str) -> None:
         _write(folder, name, {})
         os.unlink(os.path.join(folder, name))
     except OSError as error:
-        remedy = "to train from a read-only folder, call load and give another checkpoint="
+        remedy = "to train from a read-only folder, call load and pass another folder as checkpoint="
         if isinstance(error, FileNotFoundError):
             remedy = _SHARE_THE_FOLDER
-        words = f"expected a folder that {socket.gethostname()} can save to, got {error.strerror!r}; {remedy}"
+        words = f"{socket.gethostname()} cannot save to this folder: {error.strerror}; {remedy}"
         raise OSError(error.errno, words, folder) from error
 
 
@@ -241,7 +241,7 @@ def write_manifest(file: IO[bytes], manifest: Manifest) -> None:
 def check_fits(folder: str, manifest: Manifest, settings: Settings) -> None:
     """Reject a checkpoint that does not match the tables in `settings`."""
     layouts = {name: TableLayout(spec, settings.optimizers[name]) for name, spec in settings.tables.items()}
-    remedy = "load it into Parameters of its own kind, then copy the rows with export or export_rows and assign"
+    remedy = "load it into Parameters that match it, then copy the rows with export or export_rows and assign"
     check_layouts(folder, manifest, layouts, remedy)
 
 
@@ -296,7 +296,8 @@ def verify_tables(tables: Mapping[str, Storable], folder: str, manifest: Manifes
             num_ids += len(found)
         if not num_ids == (num_distinct := int.from_bytes(seen.data).bit_count()) == len(slots):
             raise InvalidArgumentError(
-                f"{folder}: {name}: expected each of {len(slots)} rows once, got {num_ids} with {num_distinct} ids"
+                f"{folder}: {name}: expected each of {len(slots)} rows once, got {num_ids} rows with {num_distinct} "
+                "distinct ids"
             )
 
 
@@ -344,16 +345,14 @@ def read_manifest(folder: str) -> Manifest:
     try:
         return msgspec.json.decode(arrays["manifest"].tobytes(), type=Manifest)
     except (KeyError, msgspec.DecodeError) as error:
-        raise InvalidArgumentError(
-            f"{path}: expected the manifest of Parameters, got a damaged one: {error}"
-        ) from error
+        raise InvalidArgumentError(f"{path}: the manifest is damaged: {error}") from error
 
 
 def read_rest(folder: str, manifest: Manifest) -> dict[str, NDArray[Any]]:
     """Return the arrays that `write_rest` did not split. Raise `InvalidArgumentError` if their file is damaged."""
     if manifest.rest is None:
         raise InvalidArgumentError(
-            f"{folder}: expected the checkpoint of a model, got one of Parameters; open it with Parameters.load or "
+            f"{folder}: this is a checkpoint of Parameters, not of a model; open it with Parameters.load or "
             "gq.load_tables"
         )
     return _read_listed(os.path.join(folder, manifest.rest.file), manifest.rest)
@@ -371,7 +370,9 @@ def read_split(folder: str, saved: SplitArray) -> Iterator[tuple[slice, NDArray[
         start += len(rows)
         del rows  # Otherwise two files would be in memory while the next one is read.
     if start != saved.shape[0]:
-        raise InvalidArgumentError(f"{folder}: expected {saved.shape[0]} rows of an array, got {start}: it is damaged")
+        raise InvalidArgumentError(
+            f"{folder}: expected {saved.shape[0]} rows of an array, got {start}; the checkpoint is damaged"
+        )
 
 
 def _read_listed(path: str, part: Part) -> dict[str, NDArray[Any]]:
@@ -380,11 +381,12 @@ def _read_listed(path: str, part: Part) -> dict[str, NDArray[Any]]:
         arrays, metadata = read_arrays(path)
     except FileNotFoundError:
         raise InvalidArgumentError(
-            f"{path}: expected this file of the checkpoint, and it is missing on {socket.gethostname()}; "
-            f"{_SHARE_THE_FOLDER}"
+            f"{path}: this checkpoint file is missing on {socket.gethostname()}; {_SHARE_THE_FOLDER}"
         ) from None
     if metadata[CHECKSUM] != part.checksum:
-        raise InvalidArgumentError(f"{path}: expected the file that the manifest lists, got another: it is damaged")
+        raise InvalidArgumentError(
+            f"{path}: the file's checksum does not match the manifest; the checkpoint is damaged"
+        )
     return arrays
 
 

@@ -4,8 +4,8 @@ A checkpoint consists of row files and a *manifest* that lists them. A save crea
 writes the rows to new files, and renames the manifest last. The folder therefore always holds one complete checkpoint.
 
 If the file system supports locks, a lock serializes saves. Without locks, two saves may overlap, and one may delete the
-other's row files as leftovers. It deletes the other's temporary manifest first, so the other save fails and cannot
-publish a broken checkpoint.
+other's row files as leftovers. A save always deletes temporary manifests before row files, so the other save then
+fails and cannot publish a broken checkpoint.
 """
 
 from __future__ import annotations
@@ -138,11 +138,14 @@ def _own_manifest(folder: str, history: History) -> Manifest | None:
     try:
         manifest = read_manifest(folder) if has_checkpoint(folder) else None
     except InvalidArgumentError as error:
-        raise CheckpointError(f"{error}. It is left as it is; to replace it, call save with that folder") from error
+        raise CheckpointError(
+            f"{error}. The checkpoint was not overwritten; to replace it, call save with that folder"
+        ) from error
     if manifest is not None and not history.has(manifest):
         raise CheckpointError(
-            f"{folder}: expected this training's checkpoint, got {manifest.describe()}. It is left as it is. Give each "
-            "training run its own folder; to resume from that checkpoint call load, to replace it call save"
+            f"{folder}: the folder belongs to another training run: it holds {manifest.describe()}. The checkpoint was "
+            "not overwritten. Use a separate folder for each training run. Call load to resume from that checkpoint, "
+            "or save to replace it"
         )
     return manifest
 
@@ -155,12 +158,12 @@ def _check_finite(folder: str, old: Manifest | None, new: Manifest) -> None:
     for name, table in new.tables.items():
         if not table.num_nonfinite:
             continue
-        words = f"{folder}: {name}: expected finite numbers at step {new.step}, got {table.num_nonfinite} that are not"
+        words = f"{folder}: {name}: {table.num_nonfinite} elements are NaN or infinite at step {new.step}"
         if old is None:
             _logger.warning("%s; they are saved anyway, because there is no better checkpoint", words)
         elif table.num_nonfinite > checkpoint.num_nonfinite(folder, old.tables[name]):
             raise CheckpointError(
-                f"{words}. The checkpoint of step {old.step} is kept: call load to go back to it, or save to replace "
+                f"{words}. The checkpoint of step {old.step} is kept: call load to roll back to it, or save to replace "
                 "it. A group with on_nonfinite='skip' drops the gradients that cause this"
             )
 
@@ -207,8 +210,8 @@ def can_resume(folder: str) -> bool:
         return True
     if (rows := _row_files_in(folder)) and not _half_written_in(folder):
         _logger.warning(
-            "%s has %d files of rows but no %s, so training starts from scratch. If you have that file, stop and put "
-            "it back; otherwise the first save renames the rows to *%s",
+            "%s has %d row files but no %s, so training starts from scratch. If you have that file, stop and put "
+            "it back; otherwise the first save renames the row files to *%s",
             *(folder, len(rows), MANIFEST, _ORPHAN_SUFFIX),
         )
     return False

@@ -213,7 +213,9 @@ class KeyedTable(AbstractTable):
     def _writing(self) -> Iterator[None]:
         """Check that this process is the writer, defer signals, and count the write for forked readers."""
         if os.getpid() != self._writer:
-            raise ClosedError("a keyed table is changed only by the process that made it; use a copy in this process")
+            raise ClosedError(
+                "a keyed table can be modified only by the process that created it; use a copy in this process"
+            )
         with HeldSignals() as signals:
             signals.hold()
             self._words[_NUM_WRITES] += 1

@@ -73,7 +73,7 @@ class SGD(RowOptimizer, frozen=True):
         weight_decay: each touched row is first multiplied by ``1 - lr * weight_decay``.
 
     Source:
-        `torch.optim.SGD`.
+        The PyTorch equivalent is `torch.optim.SGD`.
     """
 
     weight_decay: float = 0
@@ -97,7 +97,7 @@ class Adagrad(RowOptimizer, frozen=True):
         weight_decay: each touched row is first multiplied by ``1 - lr * weight_decay``.
 
     Source:
-        `torch.optim.Adagrad`; Duchi et al., "Adaptive Subgradient Methods", 2011.
+        The PyTorch equivalent is `torch.optim.Adagrad`. See Duchi et al., "Adaptive Subgradient Methods", 2011.
     """
 
     lr: LearningRate = 1e-2
@@ -125,7 +125,7 @@ class RowWiseAdagrad(RowOptimizer, frozen=True):
         weight_decay: each touched row is first multiplied by ``1 - lr * weight_decay``.
 
     Source:
-        FBGEMM's ``EXACT_ROWWISE_ADAGRAD``.
+        The FBGEMM equivalent is ``EXACT_ROWWISE_ADAGRAD``.
     """
 
     lr: LearningRate = 1e-2
@@ -155,7 +155,8 @@ class SparseAdam(RowOptimizer, frozen=True):
         weight_decay: each touched row is first multiplied by ``1 - lr * weight_decay``.
 
     Source:
-        `torch.optim.SparseAdam`; Kingma and Ba, "Adam: A Method for Stochastic Optimization", 2015.
+        The PyTorch equivalent is `torch.optim.SparseAdam`. See Kingma and Ba, "Adam: A Method for Stochastic
+        Optimization", 2015.
     """
 
     betas: tuple[float, float] = (0.9, 0.999)
@@ -196,4 +197,4 @@ def _check_number(what: str, value: Any) -> float:
 def _check_betas(betas: Any) -> None:
     is_pair = isinstance(betas, (tuple, list)) and len(betas) == 2
     if not is_pair or not all(isinstance(beta, numbers.Real) and 0 <= float(beta) < 1 for beta in betas):
-        raise InvalidArgumentError(f"SparseAdam: betas: expected two numbers from 0 to below 1, got {betas!r}")
+        raise InvalidArgumentError(f"SparseAdam: betas: expected two numbers in [0, 1), got {betas!r}")

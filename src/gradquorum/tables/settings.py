@@ -56,7 +56,7 @@ class Keying(Struct, frozen=True):
         if init is not None and type(init) not in DISTRIBUTIONS:
             raise InvalidArgumentError(
                 "init: expected None, gq.init.Uniform(low, high) or gq.init.Normal(mean, std) for a keyed table, got "
-                f"{type(init).__name__}{f' for {member!r}' if member else ''}; to begin with given rows, assign them"
+                f"{type(init).__name__}{f' for {member!r}' if member else ''}; to start from existing rows, call assign"
             )
         kind: Any = None if init is None else type(init).__name__
         first, second = (0.0, 0.0) if init is None else map(float, structs.astuple(init))
@@ -86,13 +86,13 @@ def check_tables(members: Mapping[str, SparseSpec | DenseSpec]) -> dict[str, Tab
     for name, member in members.items():
         if not member.shape or None in member.shape[member.keyed :]:
             raise InvalidArgumentError(
-                f"group: {name}: expected a shape whose sizes are all known, got {member.describe()}; give its spec "
-                "the shape of the table, (1,) for a single number; or (None, dim) and keyed=True"
+                f"group: {name}: expected a shape whose sizes are all known, got {member.describe()}; pass the table's "
+                "full shape to its spec, such as (1,) for a scalar, or pass (None, dim) and keyed=True"
             )
         if member.dtype not in (np.float32, np.float64):
             raise InvalidDTypeError(
-                f"group: {name}: expected float32 or float64, got {member.dtype.name}; update a table of another dtype "
-                "with a function of your own"
+                f"group: {name}: expected float32 or float64, got {member.dtype.name}; for other dtypes, write your "
+                "own update function"
             )
     return {
         name: TableSpec(tuple([-1 if size is None else size for size in member.shape]), member.dtype)
@@ -106,7 +106,8 @@ def check_optimizers(tables: Mapping[str, TableSpec], optimizer: Any) -> dict[st
     for name, one in found.items():
         if not isinstance(one, RowOptimizer) or type(one) is RowOptimizer:
             raise InvalidArgumentError(
-                f"optimizer: expected one of gradquorum.optim for {name!r}, such as gq.optim.Adagrad(0.05), got {one!r}"
+                f"optimizer: expected an optimizer from gradquorum.optim for {name!r}, such as gq.optim.Adagrad(0.05), "
+                f"got {one!r}"
             )
     return found
 
@@ -134,7 +135,7 @@ def check_keyings(
     for what, given, default in ("admit_after", admit_after, 1), ("evict_after", evict_after, None):
         if not set(given) <= set(keyed) if isinstance(given, Mapping) else not keyed and given != default:
             raise InvalidArgumentError(
-                f"{what}: expected it only for keyed members, which are {keyed}, got {given!r}; make the member with "
+                f"{what} applies only to keyed members, which are {keyed}, got {given!r}; create the member with "
                 "SparseSpec(dtype, (None, dim), keyed=True)"
             )
     inits, evicts = _by_member("init", tables, init), _by_member("evict_after", tables, evict_after)
@@ -176,7 +177,9 @@ def check_keyed(what: str, tables: Mapping[str, TableSpec], name: str, cure: str
 def check_wanted(what: str, table: TableSpec, ids: Any) -> NDArray[np.int64] | None:
     """Validate ids like `check_ids`, but also accept None, which means all rows, unless the table is keyed."""
     if ids is None and table.is_keyed:
-        raise InvalidArgumentError(f"{what}: expected ids for a keyed member, which has no size; see export_rows")
+        raise InvalidArgumentError(
+            f"{what}: a keyed member has no fixed size, so ids are required; to read all rows, use export_rows"
+        )
     return None if ids is None else check_ids(what, table, ids)
 
 
@@ -194,7 +197,7 @@ def check_ids(what: str, table: TableSpec, ids: Any) -> NDArray[np.int64]:
         place = np.argwhere((found < 0) | (found >= table.shape[0]))[0]
         raise InvalidArgumentError(
             f"{what}: expected ids from 0 to {table.shape[0] - 1}, got {found[tuple(place)]} at {place.tolist()}; map "
-            "the ids to the rows of the table, or declare more rows; with SparseSpec(..., keyed=True) any id will do"
+            "the ids to the rows of the table, or declare more rows; with SparseSpec(..., keyed=True) any id is valid"
         )
     return found
 

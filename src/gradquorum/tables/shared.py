@@ -87,9 +87,8 @@ def shared_table(shape: Any, dtype: Any, *, consistent: bool = False) -> SharedT
         ([0.5, 0.5], 1)
     """
     layout = _Layout(_as_shape(shape), as_dtype(dtype))
-    if (
-        math.prod(filter(None, layout.shape)) * layout.dtype.itemsize > MAX_BYTES
-    ):  # NumPy checks this even for an empty array.
+    # NumPy applies this limit even to an empty array.
+    if math.prod(filter(None, layout.shape)) * layout.dtype.itemsize > MAX_BYTES:
         raise ResourceExhaustedError(f"shape: expected less than 2**63 bytes, got {layout.shape} of {layout.dtype}")
     if check_flag("consistent", consistent):
         return ConsistentTable(MemoryFile.create(ConsistentTable.num_bytes(layout)), layout)
@@ -318,7 +317,10 @@ class ConsistentTable:
         return np.asarray(self[...], dtype)
 
     def __iter__(self) -> NoReturn:
-        raise TypeError("iterate over table[...], which is one version; the rows of a table may change meanwhile")
+        raise TypeError(
+            "a consistent table is not iterable, because its rows may change; iterate over table[...], which is a "
+            "snapshot"
+        )
 
     def __copy__(self) -> NDArray[Any]:
         return np.array(self[...])

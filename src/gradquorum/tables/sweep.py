@@ -26,7 +26,7 @@ def num_cells_for(num_ids: int) -> int:
     """Return an index size with a load factor of at most 2/3, which leaves room for more ids before the next sweep."""
     num_cells = 1 << max((num_ids * 3 // 2).bit_length(), 4)
     if num_cells > _MAX_CELLS:
-        raise ResourceExhaustedError(f"a keyed table has no room for {num_ids} ids on one shard; take more shards")
+        raise ResourceExhaustedError(f"a keyed table has no room for {num_ids} ids on one shard; use more shards")
     return num_cells
 
 

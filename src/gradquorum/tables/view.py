@@ -151,7 +151,9 @@ class TableView(AbstractReader):
                 if before == self._words[2]:
                     return found, step
             elif (deadline := deadline or Deadline(timeout)).passed:
-                raise DeadlineExceededError(f"lookup: still being loaded after {timeout} s", have=0, need=1)
+                raise DeadlineExceededError(
+                    f"lookup: a checkpoint is still being loaded after {timeout} s", have=0, need=1
+                )
             else:
                 time.sleep(_POLL_SECONDS)
 
@@ -192,15 +194,15 @@ class TableView(AbstractReader):
         # it exits, so a clean close is never reported as a death.
         is_abandoned = self._shared is not None and not self._shared.maker.is_valid()
         if self._words[1]:
-            raise ParametersClosedError("these parameters have been closed by the process that made them")
+            raise ParametersClosedError("these parameters have been closed by the process that created them")
         if is_abandoned:
             raise UnavailableError(
-                "the process that made these parameters has died; start the workers again with the Parameters of the "
+                "the process that created these parameters has died; restart the workers with the Parameters of the "
                 "next chief, which loads the checkpoint"
             )
         if self._shared is None and not self._is_frozen and os.getpid() != self._process:
             raise ClosedError(
-                "these parameters belong to the process that made them and this is a forked child of that process; "
+                "these parameters belong to the parent process and cannot be used in a forked child; "
                 "to share them, create their group with target= set to a gradquorum.Server"
             )
 
@@ -209,8 +211,8 @@ class TableView(AbstractReader):
             raise TypeError("the result of load_tables cannot be pickled; call load_tables in the other process")
         if self._shared is None:
             raise TypeError(
-                "the Parameters of a local group live in their process and cannot be pickled; to share them with other "
-                "processes, make the group with target=, the address of a gradquorum.Server"
+                "the Parameters of a local group cannot be pickled; to share them with other processes, create the "
+                "group with target= set to the address of a gradquorum.Server"
             )
         keyed = {name: self.tables.keyed(name).handle for name, spec in self._specs.items() if spec.is_keyed}
         return _attach, (self._specs, self._options, tuple(self._shared.maker), keyed)
@@ -224,8 +226,8 @@ def _attach(
         return TableView(layouts, options, _Shared(MemoryFile.attach(handle, _offsets(layouts)[1]), handle), keyed)
     except UnavailableError as error:
         raise UnavailableError(
-            f"process {handle.process}, which made these parameters, has closed them or died; keep them open there "
-            "until all workers have ended"
+            f"process {handle.process}, which created these parameters, has closed them or died; keep them open there "
+            "until all workers have exited"
         ) from error
 
 

@@ -93,7 +93,7 @@ def _figures(stats: Stats) -> Iterator[str]:
         if others:
             figures["the others' median"] = duration(statistics.median(others))
     figures["steps"] = f"{stats.num_takes:,}"
-    figures["steps a second"] = f"{stats.steps_per_second:,.1f}"
+    figures["steps per second"] = f"{stats.steps_per_second:,.1f}"
     figures["stale gradients"] = f"{stats.stale:,} of {stats.num_gradients:,} ({stats.stale_share:.0%})"
     yield "<dl>"
     yield from (f"<div>{_tag('dt', name)}{_tag('dd', value)}</div>" for name, value in figures.items())
@@ -114,7 +114,7 @@ def _timeline(recording: Recording, stats: Stats) -> Iterator[str]:
     if len(records) > _MAX_LANES:
         words += f" These are the {_MAX_LANES} slowest of {len(records):,} workers."
     elif not records:
-        words += " Workers need names to appear here: use worker(name), or pass worker= to an apply."
+        words += " Workers need names to appear here: use worker(name), or pass worker= with each gradient."
     yield _tag("h2", f"The last {duration(end - start)}")
     yield _tag("p", words)
     yield charts.timeline(lanes, recording.takes, start, end)

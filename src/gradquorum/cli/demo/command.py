@@ -131,28 +131,28 @@ def demo(
     """
     start = time.perf_counter()
     if study is not None and on_ray:
-        raise click.BadParameter("a study uses only threads: leave it out", param_hint="'--ray'")
+        raise click.BadParameter("a study uses only threads: omit this option", param_hint="'--ray'")
     if study is not None and processes is not None:
-        raise click.BadParameter("a study uses only threads: give --workers instead", param_hint="'--processes'")
+        raise click.BadParameter("a study uses only threads: use --workers instead", param_hint="'--processes'")
     if study is None and click.get_current_context().get_parameter_source("seeds") is not ParameterSource.DEFAULT:
-        raise click.BadParameter("only a study has several seeds: give --study too, or --seed", param_hint="'--seeds'")
+        raise click.BadParameter("only a study has several seeds: add --study, or use --seed", param_hint="'--seeds'")
     if study is not None and output is not None:
-        raise click.BadParameter("a study keeps no vectors: leave it out", param_hint="'--output'")
+        raise click.BadParameter("a study keeps no vectors: omit this option", param_hint="'--output'")
     if study is not None and page is not None:
-        raise click.BadParameter("a study makes plots of its own: leave it out", param_hint="'--report'")
+        raise click.BadParameter("a study writes its own plots: omit this option", param_hint="'--report'")
     num_workers = count_workers(workers, processes, on_ray)
     if required is not None and required > num_workers:
         option = "--workers" if processes is None else "--processes"
         raise click.BadParameter(f"{required} is more than {option} {num_workers}", param_hint="'--required'")
     if engine is not None and engine not in available_engines():
-        raise click.BadParameter(f"{engine} is not in this installation", param_hint="'--engine'")
+        raise click.BadParameter(f"{engine} is not available in this installation", param_hint="'--engine'")
     corpus, source = _load_corpus(text, encoding)
     if output is not None:
         _check_output("--output", output, text)
     if page is not None:
         _check_output("--report", page, text)
         if output is not None and page.resolve() == output.resolve():
-            raise click.BadParameter("it would overwrite --output: give another file", param_hint="'--report'")
+            raise click.BadParameter("it would overwrite --output: choose another file", param_hint="'--report'")
     examples = Examples.from_corpus(corpus, seed)
     settings = Settings(
         workers=num_workers,
@@ -190,7 +190,7 @@ def _load_corpus(path: Path | None, encoding: str | None) -> tuple[Corpus, str]:
     """Return the corpus that the options ask for, and a description of its source."""
     if encoding is not None:
         if path is None:
-            raise click.BadParameter("it describes a file: give --text too", param_hint="'--encoding'")
+            raise click.BadParameter("this option requires --text", param_hint="'--encoding'")
         try:
             "a".encode(encoding)
         except (LookupError, ValueError):
@@ -208,11 +208,11 @@ def _load_corpus(path: Path | None, encoding: str | None) -> tuple[Corpus, str]:
 def _check_output(option: str, output: Path, text: Path | None) -> None:
     """Reject an output file that cannot or must not be written, before training starts."""
     if str(output) == "-":
-        raise click.BadParameter("standard output shows the progress: give a file", param_hint=f"'{option}'")
+        raise click.BadParameter("standard output shows the progress: pass a file name", param_hint=f"'{option}'")
     with _output_errors(option, output):
         check_writable(output)
         if text is not None and output.exists() and output.samefile(text):
-            raise click.BadParameter("it would overwrite --text: give another file", param_hint=f"'{option}'")
+            raise click.BadParameter("it would overwrite --text: choose another file", param_hint=f"'{option}'")
 
 
 @contextlib.contextmanager
@@ -220,9 +220,7 @@ def _output_errors(option: str, output: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        words = (
-            f"cannot write {output}: {error.strerror}; give a file in a folder that exists, is writable and has room"
-        )
+        words = f"cannot write {output}: {error.strerror}; choose an existing, writable folder with free space"
         raise click.BadParameter(words, param_hint=f"'{option}'") from None
 
 
@@ -238,7 +236,7 @@ def _train(
     with Training(examples, settings, place) as training, report.training(training, num_pairs) as show:
 
         def on_step(progress: Progress) -> None:
-            # Save in the last step, because the group is closed afterwards.
+            # Save the report in the last step, because the group is closed afterwards.
             if page is not None and progress.pairs >= num_pairs:
                 with _output_errors("--report", page):
                     training.group.save_report(page, title=title)

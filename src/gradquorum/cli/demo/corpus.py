@@ -27,8 +27,8 @@ class Corpus:
 
     Attributes:
         words: the vocabulary, indexed by id.
-        counts: the number of occurrences of each word, in descending order `[num_words]`.
-        ids: the text, without out-of-vocabulary words `[length]`.
+        counts: the number of occurrences of each word, `[num_words]`, in descending order.
+        ids: the text as word ids, `[length]`. Out-of-vocabulary words are omitted.
     """
 
     words: list[str]
@@ -93,5 +93,5 @@ def python_documentation() -> str:
     try:
         from pydoc_data.topics import topics
     except ImportError:
-        raise TextError("this Python ships without pydoc_data.topics; give a text of your own") from None
+        raise TextError("this Python ships without pydoc_data.topics; pass your own text file") from None
     return "\n".join(topics.values())

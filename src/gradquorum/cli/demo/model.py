@@ -45,7 +45,7 @@ class NegativeSampler:
         self._num_negatives = num_negatives
 
     def batch(self, pairs: Ids, rng: np.random.Generator) -> Batch:
-        """Return a batch of `pairs` `[batch, 2]` with sampled negatives."""
+        """Sample negatives for `pairs`, which has shape `[batch, 2]`, and return the batch."""
         uniform = rng.random((len(pairs), self._num_negatives)) * self._cumulative[-1]
         negatives = np.searchsorted(self._cumulative, uniform, side="right")
         return Batch(pairs[:, 0], np.concatenate([pairs[:, 1:], negatives], axis=1))

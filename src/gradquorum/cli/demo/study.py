@@ -63,7 +63,7 @@ class Stragglers:
 
 @dataclass(frozen=True)
 class StudySettings:
-    """Settings shared by all trials. `base`, `probability` and `straggler` (as `more`) configure `Stragglers`."""
+    """Settings shared by all trials. `base`, `probability` and `straggler` are the arguments of `Stragglers`."""
 
     workers: int
     required: int

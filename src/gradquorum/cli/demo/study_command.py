@@ -22,9 +22,9 @@ STUDY_STRAGGLER = 200  # The default of --straggler in a study, in milliseconds.
 def check_study(settings: Settings, folder: Path, num_seeds: int, seconds: int) -> StudySettings:
     """Validate the options of a study, create its output folder, and return its settings."""
     if not seconds:
-        raise click.BadParameter("a study needs at least 1", param_hint="'--compare'")
+        raise click.BadParameter("a study needs at least 1 second", param_hint="'--compare'")
     if settings.workers < 2:
-        raise click.BadParameter("a study needs at least 2", param_hint="'--workers'")
+        raise click.BadParameter("a study needs at least 2 workers", param_hint="'--workers'")
     try:
         folder.mkdir(parents=True, exist_ok=True)
         (folder / "study.json").touch()

@@ -17,7 +17,7 @@ _SAMPLE = 2**16  # The number of bytes or characters that are used to detect the
 _COMPRESSIONS = {"gzip": rb"\x1f\x8b", "bz2": rb"BZh[1-9]1AY&SY", "lzma": rb"\xfd7zXZ\0"}
 """The magic bytes of a compressed file, by the name of the module that reads it."""
 
-_UNPACK = "unpack it, and give a text file from it"
+_UNPACK = "unpack it, and pass one of its text files"
 _EXPORT = "save it as plain text"
 _OTHER_FORMATS = {
     rb"PK\x03\x04.{26}(\[Content_Types\]|_rels/|word/|docProps/|mimetype)": f"an office document or e-book; {_EXPORT}",
@@ -73,7 +73,7 @@ def read_text(path: Path, encoding: str | None = None) -> Text:
     if not content.strip():
         raise TextError(f"{path} is empty")
     if _is_binary(content[:_SAMPLE]):
-        raise TextError(f"{path} is a binary file, or not {encoding or 'UTF-8'} text; give a plain text file")
+        raise TextError(f"{path} is a binary file, or not {encoding or 'UTF-8'} text; pass a plain text file")
     return Text(content, is_cut)
 
 
@@ -92,7 +92,7 @@ def _read_bytes(path: Path) -> bytes:
             except MemoryError:
                 raise
             except Exception as error:  # Each compression module has its own exception classes.
-                raise TextError(f"{path} is compressed, but damaged ({error}); get a whole copy") from None
+                raise TextError(f"{path} is compressed, but damaged ({error}); get an intact copy") from None
     except OSError as error:
         # Windows reports a permission error instead.
         reason = "Is a directory" if os.path.isdir(path) else error.strerror
@@ -100,13 +100,13 @@ def _read_bytes(path: Path) -> bytes:
 
 
 def _reject_wide_or_binary(path: Path, sample: bytes) -> None:
-    """Reject binary data, and UTF-16 or UTF-32 without a byte order mark. Such text decodes to many spaces."""
+    """Reject binary data, and UTF-16 or UTF-32 without a byte order mark. Detect such text by its spaces."""
     for name in _UNICODE[:-1]:
         text = sample.decode(name, "replace")
         if text.count(" ") + text.count("\n") > _MIN_SPACE_SHARE * len(text) and not _is_binary(text):
-            raise TextError(f"{path} seems to be {name.upper()} without a byte order mark; give --encoding {name}")
+            raise TextError(f"{path} seems to be {name.upper()} without a byte order mark; pass --encoding {name}")
     if _is_binary(sample.decode("latin-1")):
-        raise TextError(f"{path} is a binary file; give a plain text file")
+        raise TextError(f"{path} is a binary file; pass a plain text file")
 
 
 def _is_binary(sample: str) -> bool:
@@ -126,4 +126,4 @@ def _explain_undecodable(data: bytes, encoding: str | None, error: UnicodeError)
     num_valid = sum(not character.isascii() for character in text) - num_invalid
     if num_valid > num_invalid:
         return f"is UTF-8 with invalid bytes (the first is {where}); drop them with iconv -c -f utf-8 -t utf-8"
-    return f"is not UTF-8 text ({where}); name its encoding, as in --encoding cp1252 (Western) or cp1251 (Cyrillic)"
+    return f"is not UTF-8 text ({where}); specify its encoding, as in --encoding cp1252 (Western) or cp1251 (Cyrillic)"

@@ -34,9 +34,9 @@ def check_writable(path: Path) -> None:
 
 
 def write_vectors(path: Path, words: Sequence[str], vectors: Floats) -> None:
-    """Write a line with the shape of `vectors` `[num_words, dim]`, then a line for each word, in UTF-8.
+    """Write a UTF-8 file: a header line with the number of words and the vector size, then one line per word.
 
-    The file is replaced atomically, and keeps its permissions; a symbolic link is followed.
+    The file is replaced atomically, and keeps its permissions. A symbolic link is followed.
 
     Raises:
         OSError: the file could not be written. An existing file is left unchanged.
