@@ -42,15 +42,15 @@ def test_shape_is_kept(shape):
 @pytest.mark.parametrize(
     ("strings", "words"),
     [
-        ([["a", "b"], [None, "c"]], r"at \[1, 0\], got None; fill missing values in"),
+        ([["a", "b"], [None, "c"]], r"at \[1, 0\], got None; fill in missing values"),
         (["a", float("nan")], r"at \[1\], got nan"),
         (np.ma.array(["a", "b"], mask=[0, 1]), r"at \[1\], got None"),
-        (np.arange(3), r"at \[0\], got 0; integers are ids already"),
-        ([["a"], ["b", "c"]], "lists must have one length"),
+        (np.arange(3), r"at \[0\], got 0; use integers directly as ids"),
+        ([["a"], ["b", "c"]], "lists must have the same length"),
         pytest.param(np.array([17.0, 4.0]), "got 17.0; these are floats, .*dtype=str", id="floats"),
         ([object()], "convert each object to a string"),
         (["\udc80"], "it cannot be encoded in UTF-8"),
-        ({"a"}, "expected them in an order"),
+        ({"a"}, "expected an ordered collection"),
     ],
 )
 def test_what_is_no_string_is_rejected_by_position(strings, words):

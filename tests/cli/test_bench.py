@@ -50,7 +50,7 @@ def test_bench_sends_gradients_as_batches_have_them():
     [
         (["--ids", "0"], "'--ids': 0 is not in the range"),
         (["--ids", "100000000"], "'--ids': 4 gradients of 100,000,000 x 64 take 95.4 GiB; the limit is 4"),
-        (["--processes", "2", "--workers", "2"], "give one of the two"),
+        (["--processes", "2", "--workers", "2"], "--workers or --processes, not both"),
         (["--dtype", "int8"], "'--dtype'"),
     ],
 )
@@ -70,4 +70,4 @@ def test_bench_when_no_round_ends_in_time_says_so(capsys, monkeypatch):
 
     monkeypatch.setattr(_Sender, "__call__", begin_and_wait)
     assert main(["bench", *QUICK]) == 1
-    assert "no round has ended in 1 s" in capsys.readouterr().err
+    assert "no round finished within 1 s" in capsys.readouterr().err

@@ -189,7 +189,7 @@ def test_command_when_a_dependency_is_missing_says_what_to_install(missing):
     program = f"import sys; sys.modules[{missing!r}] = None; import gradquorum.cli as cli; exit(cli.main([]))"
     done = run(sys.executable, "-c", program)
     assert done.returncode == 1
-    assert done.stderr == f"gradquorum: {missing} is missing: pip install click rich (the extra cli)\n"
+    assert done.stderr == f"gradquorum: {missing} is missing: pip install click rich (the 'cli' extra)\n"
 
 
 def test_library_when_imported_imports_neither_click_nor_rich():

@@ -80,8 +80,8 @@ def test_demo_by_processes_prints_what_it_prints_by_threads(tmp_path, capsys):
     ("arguments", "words"),
     [
         (["--processes", "0"], "'--processes': 0 is not in the range"),
-        (["--processes", "2", "--workers", "2"], "give one of the two"),
-        (["--processes", "2", "--study"], "'--processes': a study uses only threads: give --workers instead"),
+        (["--processes", "2", "--workers", "2"], "--workers or --processes, not both"),
+        (["--processes", "2", "--study"], "'--processes': a study uses only threads: use --workers instead"),
         (["--processes", "2", "--required", "3"], "'--required': 3 is more than --processes 2"),
     ],
 )

@@ -198,7 +198,7 @@ def test_study_plots_both_formats(tmp_path):
 
 def test_seeds_without_a_study_are_rejected(text, capsys):
     assert main(["demo", "--text", str(text), "--seeds", "2"]) == 2
-    assert "'--seeds': only a study has several seeds: give --study too" in capsys.readouterr().err
+    assert "'--seeds': only a study has several seeds: add --study" in capsys.readouterr().err
 
 
 def test_study_without_a_folder_writes_to_one_of_its_own_name(text, tmp_path, capsys, monkeypatch):

@@ -72,7 +72,7 @@ def test_dropped_parameters_do_not_bring_a_removed_folder_back(make, tmp_path):
 @pytest.mark.parametrize(("num_steps", "warns"), [(4, False), (5, True)])
 def test_closing_between_two_periodic_saves_warns(start, tmp_path, caplog, num_steps, warns):
     train(start(checkpoint_every=2), num_steps).close()
-    assert ("step 5 end unsaved" in caplog.text, saved_step(tmp_path)) == (warns, 4)
+    assert ("step 5 were not saved" in caplog.text, saved_step(tmp_path)) == (warns, 4)
 
 
 def test_parameters_that_did_not_change_are_not_saved(start, tmp_path):
@@ -99,7 +99,7 @@ def test_load_from_another_folder_is_a_change_also_at_the_same_step(start, tmp_p
 def test_automatic_save_leaves_the_checkpoint_of_another_run_and_says_whose_it_is(start, tmp_path):
     ours = train(start(checkpoint_every=2), 1)
     train(elsewhere(None), 7).save(tmp_path)
-    with pytest.raises(gq.CheckpointError, match=f"that of step 7, saved by process {os.getpid()} on "):
+    with pytest.raises(gq.CheckpointError, match=f"a checkpoint of step 7, saved by process {os.getpid()} on "):
         train(ours, 1)
     assert (ours.step, saved_step(tmp_path)) == (2, 7)
     ours.save(tmp_path)
@@ -111,7 +111,7 @@ def test_of_two_runs_that_resumed_from_one_checkpoint_the_second_is_rejected_bef
     train(elsewhere(tmp_path), 1).close()
     second = start()
     train(elsewhere(tmp_path), 1).close()
-    with pytest.raises(gq.CheckpointError, match="that of step 2"):
+    with pytest.raises(gq.CheckpointError, match="a checkpoint of step 2"):
         train(second, 1)
     assert (second.step, second._group.num_accumulated()) == (1, 1)
     second.load(tmp_path)
@@ -135,7 +135,7 @@ def test_close_that_is_rejected_keeps_the_tables_once(start, tmp_path):
 def test_automatic_save_never_replaces_finite_tables_by_others(start, tmp_path, optimizer, value):
     params = train(start(optimizer, checkpoint_every=2), 2)
     before = files_in(tmp_path)
-    with pytest.raises(gq.CheckpointError, match=r"emb: expected finite .* step 4, got 1 .* of step 2 is kept"):
+    with pytest.raises(gq.CheckpointError, match=r"emb: 1 elements are NaN .* step 4.* of step 2 is kept"):
         train(params, 2, value)
     assert files_in(tmp_path) == before
     params.load(tmp_path)
@@ -145,7 +145,7 @@ def test_automatic_save_never_replaces_finite_tables_by_others(start, tmp_path, 
 
 def test_infinities_that_the_checkpoint_has_too_are_saved(start, tmp_path):
     params = train(start(init={"emb": [[-np.inf], [0], [0], [0]]}, checkpoint_every=1), 2)
-    with pytest.raises(gq.CheckpointError, match="got 2 that are not"):
+    with pytest.raises(gq.CheckpointError, match="2 elements are NaN or infinite"):
         train(params, 1, np.nan)
     assert saved_step(tmp_path) == 2
 
@@ -156,7 +156,7 @@ def test_folder_that_cannot_be_written_fails_the_first_update_and_keeps_its_roun
 
     train(elsewhere(tmp_path), 1).close()
     params = start()
-    with monkeypatch.context() as patch, pytest.raises(OSError, match="can save to, got 'Read-only") as caught:
+    with monkeypatch.context() as patch, pytest.raises(OSError, match="to this folder: Read-only") as caught:
         patch.setattr(os, "replace", refuse)
         train(params, 1)
     assert (caught.value.errno, params.step, params.update(1, timeout=0).step) == (errno.EROFS, 1, 1)
@@ -168,7 +168,7 @@ def test_name_that_cannot_be_stored_is_rejected_before_training(tmp_path):
         lambda: gq.Parameters(group, SGD(), checkpoint=tmp_path),
         lambda: gq.Parameters(group, SGD()).save(tmp_path),
     ):
-        with pytest.raises(gq.InvalidArgumentError, match="names that UTF-8 can hold"):
+        with pytest.raises(gq.InvalidArgumentError, match="names must be encodable in UTF-8"):
             call()
 
 

@@ -26,7 +26,7 @@ REFUSED = {
         lambda acc: acc.take_grad(0),
         "num_required must be positive, but was 0; pass the number of gradients to wait for, 1 or more",
     ),
-    "exact": (lambda acc: acc.take_grad(1, exact=True), "exact=True: expected .* got one made with compact=True"),
+    "exact": (lambda acc: acc.take_grad(1, exact=True), "exact=True is not supported with compact=True"),
     "step": (lambda acc: acc.apply_grad([1], [[1.0]], local_step=[1]), "local_step must be scalar, got [1]; pass one"),
     "ragged": (lambda acc: acc.apply_grad([1, 2], [[1], [2, 3]]), "grad_values: expected an array, got a ragged list"),
 }
@@ -59,7 +59,7 @@ def test_id_of_a_table_without_rows_expect_that_it_has_none(make):
 
 def test_sparse_call_on_a_dense_accumulator_expect_the_class_to_use(make):
     acc = make.dense("float32", (1,))
-    words = r"^local_step must be scalar, got \[\[1.0\]\]; for \(indices, values\) make a SparseConditionalAccumulator$"
+    words = r"^local_step must be scalar, got \[\[1.0\]\]; for \(indices, values\), use a SparseConditionalAccumulator$"
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=words):
         acc.apply_grad([0], [[1.0]])
 

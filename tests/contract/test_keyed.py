@@ -211,10 +211,10 @@ def test_checkpoint_brings_its_own_seed_and_distribution(make, tmp_path, target)
     [
         (lambda params: params.lookup({"emb": [1.0]}), "emb: indices: expected integers"),
         (lambda params: params.lookup({"emb": [2**64]}), "at most 64 bits"),
-        (lambda params: params.lookup({"emb": None}), "has no size; see export_rows"),
+        (lambda params: params.lookup({"emb": None}), "has no fixed size.* use export_rows"),
         (lambda params: params.lookup({"emb": [1]}, missing="nan"), "missing: expected one of"),
-        (lambda params: params.export("emb"), "has no size"),
-        (lambda params: params.assign("emb", None, np.ones((1, 2))), "has no size"),
+        (lambda params: params.export("emb"), "has no fixed size"),
+        (lambda params: params.assign("emb", None, np.ones((1, 2))), "has no fixed size"),
         (lambda params: params.assign("emb", [1], np.ones((1, 3))), r"expected values of shape \[1, 2\]"),
         (lambda params: params.export_rows("fixed"), "expected a keyed member"),
         (lambda params: params.contains("fixed", [1]), "expected a keyed member"),
@@ -234,11 +234,11 @@ def test_bad_call_changes_nothing(make, call, words):
 @pytest.mark.parametrize(
     ("members", "options", "words"),
     [
-        (KEYED, {"init": np.zeros((1, 2))}, "for a keyed table, got ndarray for 'emb'; .* assign them"),
+        (KEYED, {"init": np.zeros((1, 2))}, "for a keyed table, got ndarray for 'emb'; .* call assign"),
         (KEYED, {"admit_after": 0}, "admit_after: expected 1 or more"),
         (KEYED, {"evict_after": 1.5}, "evict_after"),
-        (KEYED, {"evict_after": {"emd": 1}}, r"only for keyed members, which are \['emb'\]"),
-        ({"emb": gq.SparseSpec("float32", (5, 2))}, {"admit_after": 2}, "only for keyed members"),
+        (KEYED, {"evict_after": {"emd": 1}}, r"only to keyed members, which are \['emb'\]"),
+        ({"emb": gq.SparseSpec("float32", (5, 2))}, {"admit_after": 2}, "only to keyed members"),
         ({"emb": gq.SparseSpec("float32", (None, None), keyed=True)}, {}, "expected a shape whose sizes are all known"),
     ],
 )

@@ -241,7 +241,7 @@ def test_drawn_tables_are_those_of_their_seed_and_a_given_array_is_copied(group)
         ({"emb": gq.SparseSpec("float32", (None, 2))}, {}, "emb: expected a shape whose sizes are all known"),
         ({"bias": gq.DenseSpec("float32")}, {}, "bias: expected a shape whose sizes are all known"),
         ({"emb": gq.SparseSpec("float16", (5, 2))}, {}, "expected float32 or float64, got float16"),
-        (MEMBERS, {"optimizer": SGD}, "optimizer: expected one of gradquorum.optim"),
+        (MEMBERS, {"optimizer": SGD}, "optimizer: expected an optimizer from gradquorum.optim"),
         (MEMBERS, {"optimizer": {"emb": SGD()}}, "gradquorum.optim for 'bias'"),
         (MEMBERS, {"init": {"emd": None}}, "init: expected a member of the group"),
         (MEMBERS, {"init": EMB}, r"init\['bias'\]: expected values of shape \[2\], got \[5, 2\]"),
@@ -249,7 +249,7 @@ def test_drawn_tables_are_those_of_their_seed_and_a_given_array_is_copied(group)
         (MEMBERS, {"seed": 0.5}, "seed"),
         (MEMBERS, {"max_norm": -1}, "max_norm"),
         (MEMBERS, {"checkpoint": 3}, "checkpoint: expected the path of a folder"),
-        (MEMBERS, {"checkpoint_every": 5}, "checkpoint_every: expected checkpoint="),
+        (MEMBERS, {"checkpoint_every": 5}, "checkpoint_every requires checkpoint="),
     ],
 )
 def test_bad_construction_is_rejected_and_leaves_the_group_as_it_was(make, members, arguments, words):
@@ -328,13 +328,13 @@ def test_pickled_handle_reads_in_place_and_does_nothing_else(group, params, targ
     handle = pickle.loads(pickle.dumps(pickle.loads(pickle.dumps(params))))
     group.apply(ONE)
     for call in (lambda: handle.update(1), lambda: handle.assign("bias", None, [1, 1]), lambda: handle.save(tmp_path)):
-        with pytest.raises(gq.InvalidArgumentError, match="a handle that only reads"):
+        with pytest.raises(gq.InvalidArgumentError, match="handle is read-only"):
             call()
     pickle.loads(pickle.dumps(params)).close()
     params.update(1)
     assert (handle.step, handle.export("bias").tolist()) == (1, [-0.5, -0.5])
     params.close()
-    with pytest.raises(gq.ClosedError, match="closed by the process that made them"):
+    with pytest.raises(gq.ClosedError, match="closed by the process that created them"):
         handle.lookup({"emb": [0]})
 
 
@@ -376,7 +376,7 @@ def test_worker_that_looks_up_after_the_end_of_training_ends_quietly(make):
 
 def test_sync_replicas_rejects_the_parameters_of_another_group(make, params):
     group = make.group(MEMBERS, expected_workers=1, max_per_worker=1)
-    with pytest.raises(gq.InvalidArgumentError, match="Parameters of this very group"):
+    with pytest.raises(gq.InvalidArgumentError, match="Parameters belong to a different group"):
         gq.SyncReplicas(group, 1, num_workers=1, update=params)
 
 

@@ -304,7 +304,7 @@ def test_worker_handle_whose_gradient_the_round_rejects_raises_that_and_keeps_it
 
 @pytest.mark.parametrize("again", [copy.copy, copy.deepcopy, pickle.dumps])
 def test_worker_handle_is_neither_copied_nor_pickled_as_it_would_number_gradients_twice(acc, again):
-    with pytest.raises(TypeError, match=r"call its worker\('a'\) there"):
+    with pytest.raises(TypeError, match=r"call worker\('a'\) in the receiving process"):
         again(acc.worker("a"))
 
 

@@ -106,7 +106,7 @@ def test_a_wrong_gradient_is_an_error_and_changes_nothing(make, run):
 @both
 def test_a_mapping_for_what_is_no_group_is_rejected(make, run):
     acc = make.sparse("float32", (10, 2))
-    with unchanged(acc), pytest.raises(fails(run), match=r"expected a group.* for a mapping"):
+    with unchanged(acc), pytest.raises(fails(run), match="mapping of gradients requires a group"):
         jax.block_until_ready(run(lambda rows: gqj.apply_grad(acc, {"emb": (IDS, rows)}))(ROWS))
 
 

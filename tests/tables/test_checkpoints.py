@@ -126,7 +126,7 @@ def test_sound_file_of_another_save_is_rejected(tmp_path):
         trained(num_steps).save(tmp_path / str(num_steps))
     ours, theirs = (next((tmp_path / name).glob("rows-*-0.safetensors")) for name in "12")
     shutil.copy(theirs, ours)
-    with pytest.raises(gq.InvalidArgumentError, match="expected the file that the manifest lists"):
+    with pytest.raises(gq.InvalidArgumentError, match="checksum does not match the manifest"):
         trained(0).load(tmp_path / "1")
 
 

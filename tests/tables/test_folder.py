@@ -83,7 +83,7 @@ def test_rows_without_their_manifest_are_warned_of_and_kept(tmp_path, caplog):
     (folder / checkpoint.MANIFEST).unlink()
     rows = files_in(folder)
     trained(2, checkpoint=folder, checkpoint_every=1).close()
-    assert "has 9 files of rows but no manifest.safetensors" in caplog.text
+    assert "has 9 row files but no manifest.safetensors" in caplog.text
     assert files_in(folder).items() > {(f"{name}.orphaned", content) for name, content in rows.items()}
 
 
@@ -102,7 +102,7 @@ def test_checkpoint_of_the_last_release_is_resumed_and_replaced_but_not_by_nans(
     folder = shutil.copytree(GOLDEN, tmp_path / "run")
     params = trained(0, checkpoint=folder)
     params.assign("sgd", [0], np.float32([np.nan]))
-    with pytest.raises(gq.CheckpointError, match="sgd: expected finite"):
+    with pytest.raises(gq.CheckpointError, match=r"sgd: \d+ elements are NaN or infinite"):
         params.close()
     params.load(folder)
     train(params, 1).close()
@@ -214,4 +214,4 @@ for room, call in (100, lambda: make(gq.optim.SGD())), (400, lambda: make(gq.opt
 def test_tables_beyond_the_limit_of_the_address_space_are_rejected():
     done = subprocess.run([*STRICT_PYTHON, "-c", LIMITED], capture_output=True, text=True, timeout=TIMEOUT)
     whats = 2 * ["the tables and the optimizer's state"] + ["a copy of 'emb'"]
-    assert done.stdout.splitlines() == [f"Parameters: no memory for {what}" for what in whats], done.stderr
+    assert done.stdout.splitlines() == [f"Parameters: not enough memory for {what}" for what in whats], done.stderr

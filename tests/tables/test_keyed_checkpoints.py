@@ -103,7 +103,7 @@ def test_manifest_whose_keyed_table_has_no_settings_is_rejected(tmp_path):
     folder = shutil.copytree(FORMAT_2[0], tmp_path / "copy")
     with (folder / checkpoint.MANIFEST).open("wb") as file:
         checkpoint.write_manifest(file, manifest)
-    with pytest.raises(gq.InvalidArgumentError, match="expected the settings of a keyed table"):
+    with pytest.raises(gq.InvalidArgumentError, match="must have keyed settings if and only if"):
         gq.load_tables(folder)
 
 

@@ -143,7 +143,7 @@ def test_more_ids_than_an_index_can_number_are_rejected(monkeypatch):
     table = make()
     monkeypatch.setattr(sweep, "_MAX_CELLS", 1024)
     churn(table, 1)
-    with pytest.raises(gq.ResourceExhaustedError, match="take more shards"):
+    with pytest.raises(gq.ResourceExhaustedError, match="use more shards"):
         churn(table, 1)
     assert (table.clock, len(table)) == (1, 550)
 

@@ -77,7 +77,7 @@ def test_worker_of_a_dead_chief_is_told_so_and_does_not_read_frozen_rows():
     finally:
         chief.kill()
         chief.join()
-    with pytest.raises(gq.UnavailableError, match="has died; start the workers again"):
+    with pytest.raises(gq.UnavailableError, match="has died; restart the workers"):
         params.lookup({"bias": None})
 
 

@@ -149,7 +149,7 @@ def test_what_is_no_accumulator_is_rejected(make):
     acc = make.sparse("float32", (10, 2))
     with acc.worker("w") as worker:
         for each in (acc, worker):
-            with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=r"expected a group.* for a mapping"):
+            with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="mapping of gradients requires a group"):
                 gqt.apply_grad(each, {"emb": weight})
 
 

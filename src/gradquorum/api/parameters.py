@@ -479,7 +479,7 @@ def _no_memory(what: str, error: MemoryError) -> MemoryError:
     if isinstance(error, ResourceExhaustedError):
         return error
     return ResourceExhaustedError(
-        f"Parameters: not enough memory for {what} (check ulimit -v): {error}; nothing has changed"
+        f"Parameters: not enough memory for {what}, possibly due to ulimit -v: {error}; nothing has changed"
     )
 
 

@@ -210,7 +210,7 @@ def test_worker_that_is_live_in_another_process_is_logged(server, name, caplog):
     acc.worker(1)
     assert not caplog.records
     acc.worker(0)
-    assert "worker 0 is live over another connection, too" in caplog.text
+    assert "worker 0 is already active on another connection" in caplog.text
     caplog.clear()
     acc.worker(0)  # a second one of this process goes on for the first
     assert not caplog.records

@@ -168,7 +168,7 @@ def test_second_parameters_attach_and_the_tables_last_until_both_have_closed(gro
     step(second)
     assert (handle.step, handle.export("emb").tolist()) == (2, [[-3]] * 6)
     second.close()
-    with pytest.raises(gq.ClosedError, match="closed by the process that made them"):
+    with pytest.raises(gq.ClosedError, match="closed by the process that created them"):
         handle.lookup({"emb": [0]})
     with gq.Parameters(group, Adagrad()) as third:
         assert (third.step, third.export("emb").tolist()) == (2, [[0]] * 6)

@@ -69,7 +69,7 @@ class ShardTables:
     def _valid_version(self) -> Version:
         """Return the tables' version. Raise if the tables are closed, lost or being loaded."""
         if self.status.is_closed:
-            raise ParametersClosedError("these parameters have been closed by the process that made them")
+            raise ParametersClosedError("these parameters have been closed by the process that created them")
         if self.status.version is None:
             raise parameters_lost()
         return self.status.version

@@ -121,7 +121,7 @@ def test_worker_follows_a_keyed_table_that_grows_and_evicts(has_pool):
             train(pool, optimizer, [batch])
             model.remove(batch[:200])
             assert {name: ask(name) for name in reads} == {name: read() for name, read in reads.items()}
-        assert "only by the process that made it" in ask("write")
+        assert "only by the process that created it" in ask("write")
 
 
 def sparsified():
