@@ -52,7 +52,7 @@ def test_of_a_sparse_parameter_its_gradient_is_meant(make, shape):
     acc = make.sparse("float32", shape)
     matrix = torch.sparse_coo_tensor([[7, 1]], torch.ones(2, 2), (10, 2), check_invariants=True).coalesce()
     matrix.requires_grad_()
-    with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="got one without"):
+    with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="the parameter has no gradient"):
         gqt.apply_grad(acc, matrix)
     torch.sparse.sum(matrix * 3).backward()
     gqt.apply_grad(acc, matrix)
@@ -104,8 +104,8 @@ def test_a_merged_gradient_is_assigned_without_a_copy(make):
 @pytest.mark.parametrize(
     ("grad", "words"),
     [
-        (torch.nn.Parameter(torch.zeros(10, 2)), r"got one without; call backward\(\)"),
-        (torch.nn.Parameter(torch.zeros(10, 2), requires_grad=False), r"got one without"),
+        (torch.nn.Parameter(torch.zeros(10, 2)), r"the parameter has no gradient; call backward\(\)"),
+        (torch.nn.Parameter(torch.zeros(10, 2), requires_grad=False), r"the parameter has no gradient"),
         (torch.ones(12, 2), "dim 0 to be 10, got 12"),
         (np.zeros((10, 2), np.float32), "expected a parameter or a gradient, got ndarray"),
         (None, "got NoneType"),
@@ -142,7 +142,10 @@ def test_what_is_no_accumulator_is_rejected(make):
         gqt.apply_grad(group, weight)
     with unchanged(group), pytest.raises(gq.InvalidArgumentError, match="got 'other'"):
         gqt.apply_grad(group, {"other": weight})
-    with unchanged(group), pytest.raises(gq.InvalidArgumentError, match=r"got one without; call backward\(\)"):
+    with (
+        unchanged(group),
+        pytest.raises(gq.InvalidArgumentError, match=r"the parameter has no gradient; call backward\(\)"),
+    ):
         gqt.apply_grad(group, {"emb": torch.nn.Parameter(torch.zeros(10, 2))})
     with pytest.raises(gq.InvalidArgumentError, match="got str"):
         gqt.apply_grad("acc", weight)
@@ -165,7 +168,10 @@ def test_stale_and_timed_out_are_what_they_are_for_the_accumulator(make):
 def test_a_device_that_is_not_there_is_rejected_before_anything_is_taken(make, device):
     acc = make.sparse("float32", (10, 2))
     gqt.apply_grad(acc, embedding_with_gradient().weight)
-    with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="device: expected one"):
+    with (
+        unchanged(acc),
+        pytest.raises(gq.InvalidArgumentError, match="device: .*(is not available|cannot hold values)"),
+    ):
         gqt.take_grad(acc, 1, device=device, timeout=0)
     assert gqt.take_grad(acc, 1, device="cpu", timeout=0)._nnz() == 2
 
@@ -196,12 +202,12 @@ def test_ids_that_no_tensor_holds_are_an_error_and_the_round_is_kept(make, row):
     acc, group = make.sparse("float32", None), make.group({"emb": gq.SparseSpec("float32", None)})
     high, rows = 2**63 - 1, np.ones((1, *row), np.float32)
     acc.apply_grad([high], rows)
-    with pytest.raises(gq.InvalidArgumentError, match="as a tensor holds no more"):
+    with pytest.raises(gq.InvalidArgumentError, match="exceeds a tensor's limit"):
         gqt.take_grad(acc, 1, timeout=0)
     assert acc.num_undelivered == 1
     assert acc.take_grad(1, timeout=0).indices.tolist() == [high]
     group.apply({"emb": gq.IndexedSlices(rows, np.array([high]))})
-    with pytest.raises(gq.InvalidArgumentError, match="emb: expected a table"):
+    with pytest.raises(gq.InvalidArgumentError, match="emb: the shape .* exceeds"):
         gqt.take_grad(group, 1, timeout=0)
     assert group.num_undelivered == 1
     assert group.take(1, timeout=0)["emb"].indices.tolist() == [high]
@@ -282,14 +288,14 @@ def gradient(indices=(1, 7), width=2, num_rows=10, dtype=np.float32):
         (gradient(width=3), r"expected a gradient of shape \[10, 2\], got \[10, 3\]"),
         (gradient(num_rows=11), r"got \[11, 2\]"),
         (gradient((1, 10)), "from 0 to 9; got 1 to 10"),
-        (gradient((7, 1)), "ascend without repeats"),
-        (gradient((1, 1)), "ascend without repeats"),
+        (gradient((7, 1)), "unique ids in ascending order"),
+        (gradient((1, 1)), "unique ids in ascending order"),
         (gradient((-1, 1)), "from 0 to 9"),
         (gradient(dtype=np.float64), "expected a gradient of torch.float32, got torch.float64"),
-        (gq.IndexedSlices([[1.0]], [1]), "arrays that a take returns"),
+        (gq.IndexedSlices([[1.0]], [1]), "NumPy arrays with int64 ids"),
         (torch.ones(2, 2), r"got \[2, 2\]"),
         ("a", "got str"),
-        (np.ones((10, 2), ">f4"), "PyTorch takes as the .grad of its parameter, got .* byte order"),
+        (np.ones((10, 2), ">f4"), "PyTorch rejects this gradient as the parameter's .grad: .* byte order"),
         (np.ones((10, 2), np.float32)[::-1], "negative"),
         (np.full((10, 2), "a"), "numpy.str_"),
         (gradient(dtype=">f4"), "byte order"),

@@ -172,7 +172,7 @@ def test_damage_to_any_file_is_rejected_and_changes_nothing(tmp_path, monkeypatc
     monkeypatch.setattr(checkpoint, "SPLIT_BYTES", 12)  # Some tensors get files of their own.
     training = trained()
     for folder in tmp_path, tmp_path / "none":
-        with pytest.raises(FileNotFoundError, match="expected a folder with a checkpoint"):
+        with pytest.raises(FileNotFoundError, match="no checkpoint found"):
             gqt.load_checkpoint(folder, *training)
     gqt.save_checkpoint(tmp_path, *trained(seed=1))
     for path in tmp_path.iterdir():
@@ -212,7 +212,7 @@ def test_full_disk_or_kill_at_any_file_leaves_the_old_checkpoint(tmp_path, monke
         assert os.waitpid(child, 0)[1] == signal.SIGKILL
         gqt.load_checkpoint(tmp_path, *(loaded := trained(num_steps=0)))
         models.assert_same(state_of(*loaded), state_of(*old))
-        with pytest.raises(OSError, match=f"No space.*earlier checkpoint is as it was.*{tmp_path}"):
+        with pytest.raises(OSError, match=f"No space.*earlier checkpoint is unchanged.*{tmp_path}"):
             save(num_written, fill_disk)
         assert set(os.listdir(tmp_path)) == files
     with pytest.raises(gq.InvalidArgumentError, match=r"extra\['data'\]: expected .* got a PosixPath"):
@@ -599,7 +599,7 @@ def test_hook_runs_once_and_sees_the_loaded_tables_even_without_a_backup(tmp_pat
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "none"))
     gqt.load_checkpoint(tmp_path, model)
     models.assert_same(seen[1:], seen[:1])
-    assert "could not be kept on disk" in caplog.text
+    assert "could not be backed up to disk" in caplog.text
 
 
 def test_hook_may_rename_and_skip_entries_but_another_model_is_still_rejected(small_pieces, tmp_path):
@@ -614,7 +614,7 @@ def test_hook_may_rename_and_skip_entries_but_another_model_is_still_rejected(sm
     before = copy.deepcopy(model.state_dict())
     for other in make(old=8, kept=7), make(old=7, kept=7, more=1):
         gqt.save_checkpoint(tmp_path, other)
-        with pytest.raises(gq.InvalidArgumentError, match="another model"):
+        with pytest.raises(gq.InvalidArgumentError, match="a different model"):
             gqt.load_checkpoint(tmp_path, model)
         models.assert_same(model.state_dict(), before)
     gqt.save_checkpoint(tmp_path, saved := make(old=7, kept=7))
@@ -665,7 +665,7 @@ def test_one_folder_goes_through_any_number_of_shards_and_back(ray_pool, make, t
             with pytest.raises(gq.InvalidArgumentError, match="whole model"):
                 gqt.save_checkpoint(tmp_path, model.user)
         if device:
-            with pytest.raises(gq.InvalidArgumentError, match="on meta"):
+            with pytest.raises(gq.InvalidArgumentError, match="on the meta device"):
                 gqt.save_checkpoint(tmp_path, copy.deepcopy(model))
     gqt.load_checkpoint(tmp_path, *(loaded := trained(make, 0, seed=2)))
     models.assert_same(state_of(*loaded), state_of(*trained(make, 11)))

@@ -23,7 +23,7 @@ bag, ids = torch.nn.EmbeddingBag.from_pretrained(torch.ones(2, 1), freeze=False,
 bag(ids).backward()
 optim.SGD(bag.parameters(), lr=0.5).step()
 assert bag.weight.tolist() == [[1.0], [0.5]]
-with pytest.raises(ImportError, match="fuse.*: expected a PyTorch that has torch._C._are_functorch_transforms_active"):
+with pytest.raises(ImportError, match="fuse.*: PyTorch .* lacks the required torch._C._are_functorch_transforms_active"):
     fuse(bag)(ids)
 with pytest.raises(ImportError, match="keyed tables.*DisableTorchFunctionSubclass"):
     KeyedEmbedding(2)(ids)
@@ -54,7 +54,7 @@ with pytest.MonkeyPatch.context() as patch:
     assert fuse(torch.nn.EmbeddingBag.from_pretrained(torch.ones(8, 1)))(ids).item() == 1
     assert reduce_compiled(object()) is NotImplemented
     assert _compat.exporters() and _compat.compilers()
-    with pytest.raises(ImportError, match="TorchScript in a pool: expected a PyTorch that has torch.jit"):
+    with pytest.raises(ImportError, match="TorchScript in a pool: PyTorch .* lacks the required torch.jit"):
         _compat.script_loader()(None)
 """
 

@@ -207,7 +207,7 @@ def test_what_would_be_frozen_wrongly_is_rejected():
     group, params = gqt.make_parameters(model := Tables(), gq.optim.SGD())
     cases = {
         "ParameterList.0": nn.ParameterList([model.user.weight]),
-        "on meta": gqt.KeyedEmbedding(1, device="meta"),
+        "on the meta device": gqt.KeyedEmbedding(1, device="meta"),
         "load_parameters": gqt.make_replica(model, params),
         r"torch\.nn\.Module": model.state_dict(),
     }

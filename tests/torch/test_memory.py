@@ -89,7 +89,7 @@ def test_a_round_without_rows_comes_out_as_a_tensor_without_rows(make):
 def test_a_table_with_too_many_elements_for_a_tensor_is_an_error_and_the_round_is_kept(make):
     acc = make.sparse("float32", (2**62, 4))
     acc.apply_grad([2**61], np.ones((1, 4), np.float32))
-    with pytest.raises(gq.InvalidArgumentError, match="as a tensor holds no more"):
+    with pytest.raises(gq.InvalidArgumentError, match="exceeds a tensor's limit"):
         gqt.take_grad(acc, 1, timeout=0)
     assert acc.take_grad(1, timeout=0).indices.tolist() == [2**61]
 

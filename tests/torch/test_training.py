@@ -220,7 +220,7 @@ def test_group_for_a_whole_module_trains_it_as_plain_training_does():
 
 @pytest.mark.parametrize(
     ("module", "words"),
-    [(torch.ones(1), "expected a torch.nn.Module, got Tensor"), (torch.nn.ReLU(), "one parameter or more, got none"),
+    [(torch.ones(1), "expected a torch.nn.Module, got Tensor"), (torch.nn.ReLU(), "at least one parameter, got none"),
      (torch.nn.LazyLinear(1), "run the model once first")],
     ids=["tensor", "nothing", "lazy"],
 )  # fmt: skip

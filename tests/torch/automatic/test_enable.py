@@ -260,7 +260,7 @@ def test_failure_to_switch_on_is_one_warning_and_the_reason_of_the_report(monkey
     gqt.enable(quiet=True)
     model = make()
     train(model, torch.optim.Adam(model.parameters()))
-    assert len(caplog.messages) == 1 and "could not be switched on" in str(gqt.explain())
+    assert len(caplog.messages) == 1 and "could not be enabled" in str(gqt.explain())
 
 
 def test_table_whose_gradient_stays_dense_becomes_plain_and_gets_another_try(monkeypatch):

@@ -87,7 +87,7 @@ def test_unscaling_each_micro_batch_is_rejected():
     weight, optimizer, scaler, micro_batches = one_weight()
     scaler.scale(weight.sum()).backward()
     scaler.unscale_(optimizer)
-    with pytest.raises(gq.InvalidArgumentError, match=r"only after step\(\) has returned True.*leave out scaler="):
+    with pytest.raises(gq.InvalidArgumentError, match=r"only after step\(\) has returned True.*omit scaler="):
         micro_batches.step()
     assert (weight.grad.item(), micro_batches.num_accumulated()) == (1, 0)
 

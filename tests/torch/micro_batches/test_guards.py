@@ -146,20 +146,20 @@ def test_max_norm_of_numbers_whose_squares_leave_float64(size):
 def test_it_does_not_pickle_nor_copy():
     micro_batches = gqt.MicroBatchAccumulator([torch.nn.Parameter(torch.zeros(1))], 1)
     for each in (pickle.dumps, copy.deepcopy):
-        with pytest.raises(TypeError, match="a MicroBatchAccumulator lives in its process"):
+        with pytest.raises(TypeError, match="a MicroBatchAccumulator cannot be pickled"):
             each(micro_batches)
 
 
 def test_step_without_a_backward_pass_is_rejected():
     net = model()
     micro_batches = gqt.MicroBatchAccumulator(net.parameters(), 2)
-    with pytest.raises(gq.InvalidArgumentError, match=r"got none; call backward\(\)"):
+    with pytest.raises(gq.InvalidArgumentError, match=r"no parameter has a gradient; call backward\(\)"):
         micro_batches.step()
     loss(net, BATCHES[0]).backward()
     micro_batches.step()
     loss(net, BATCHES[1]).backward()
     grad = net["out"].weight.grad
-    with pytest.raises(gq.InvalidArgumentError, match=r"call step\(\), or zero it, first"):
+    with pytest.raises(gq.InvalidArgumentError, match=r"call step\(\) or zero_grad\(\) first"):
         micro_batches.flush()
     assert net["out"].weight.grad is grad
 
@@ -202,10 +202,10 @@ def test_a_parameter_that_was_replaced_is_rejected_and_nothing_is_lost(sparse, o
     weight.grad = torch.ones(5, 2).to_sparse(1) if sparse else torch.ones(5, 2)
     micro_batches.step()
     data, weight.data = weight.data, OTHERS[other]()
-    with pytest.raises(gq.InvalidArgumentError, match=r"params\[0\]: expected the shape \[5, 2\]"):
+    with pytest.raises(gq.InvalidArgumentError, match=r"params\[0\]: the shape .* changed from \[5, 2\]"):
         micro_batches.flush()
     weight.grad = grad = torch.ones_like(weight).to_sparse(1) if sparse else torch.ones_like(weight)
-    with pytest.raises(gq.InvalidArgumentError, match=r"and the dtype torch.float32 that it had, got"):
+    with pytest.raises(gq.InvalidArgumentError, match=r"have changed from .* and torch.float32 to"):
         micro_batches.step()
     assert weight.grad is grad
     weight.grad, weight.data = None, data
@@ -302,14 +302,14 @@ LEAF = torch.nn.Parameter(torch.zeros(2))
 @pytest.mark.parametrize(
     ("params", "steps", "options", "words"),
     [
-        ([], 1, {}, "one parameter or more, got none"),
+        ([], 1, {}, "at least one parameter, got none"),
         (LEAF, 1, {}, "expected an iterable of parameters, got Parameter"),
         ({"a": LEAF}, 1, {}, "got dict"),
         (3, 1, {}, "got int"),
         ([LEAF, None], 1, {}, r"params\[1\]: expected a parameter, got NoneType"),
-        ([LEAF, LEAF], 1, {}, "got one twice"),
+        ([LEAF, LEAF], 1, {}, "appears more than once"),
         ([LEAF * 2], 1, {}, "result of an operation"),
-        (torch.nn.LazyLinear(2).parameters(), 1, {}, r"params\[0\]: expected a parameter with a shape"),
+        (torch.nn.LazyLinear(2).parameters(), 1, {}, r"params\[0\]: this parameter of a lazy module"),
         ([torch.zeros(2, dtype=torch.bool)], 1, {}, "dtype"),
         ([LEAF], 0, {}, "steps: expected 1 or more, got 0"),
         ([LEAF], 1.5, {}, "steps: expected an integer"),

@@ -22,7 +22,9 @@ def test_forgotten_zero_grad_is_rejected_and_nothing_changes(sparse):
     embedding(torch.tensor([1])).sum().backward()
     assert micro_batches.step()
     embedding(torch.tensor([1])).sum().backward()  # adds to what was merged
-    with pytest.raises(gq.InvalidArgumentError, match=r"got the merged one again; call optimizer\.zero_grad\(\)"):
+    with pytest.raises(
+        gq.InvalidArgumentError, match=r"merged gradient of the previous step; call optimizer\.zero_grad\(\)"
+    ):
         micro_batches.step()
     assert embedding.weight.grad.to_dense()[1] == 2
     assert micro_batches.num_accumulated() == 0

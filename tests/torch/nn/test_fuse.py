@@ -225,7 +225,7 @@ def test_ids_outside_the_table_and_offsets_that_do_not_fit_raise_as_in_pytorch(i
 
 
 def test_offsets_that_descend_are_rejected_also_where_pytorch_would_read_on():
-    with pytest.raises(RuntimeError, match="offsets: expected them to ascend, got 1 after 2 at 2"):
+    with pytest.raises(RuntimeError, match="offsets: must not decrease, got 1 after 2 at index 2"):
         twins(dtype=torch.float64)[1](tensor([1, 2, 3]), offsets=tensor([0, 2, 1]))
     with pytest.raises(gq.InvalidArgumentError, match=r"expected a torch\.nn\.Module, got list"):
         gqt.fuse([])

@@ -261,9 +261,9 @@ def test_replica_trains_like_the_model_and_its_rows_come_back():
 
 @pytest.mark.parametrize("kind", [gqt.KeyedEmbedding, gqt.KeyedEmbeddingBag])
 def test_arguments_left_over_from_pytorchs_embeddings_are_named(kind):
-    with pytest.raises(TypeError, match=r"got \(100, 8\); leave out the number of rows"):
+    with pytest.raises(TypeError, match=r"got \(100, 8\); omit num_embeddings"):
         kind(100, 8)
-    with pytest.raises(TypeError, match=r"got \(8, sparse=True\); leave out .* sparse="):
+    with pytest.raises(TypeError, match=r"got \(8, sparse=True\); omit .* sparse="):
         kind(8, sparse=True)
 
 

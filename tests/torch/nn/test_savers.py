@@ -67,7 +67,7 @@ def test_state_loads_without_its_empty_tensors_but_not_without_others():
     loaded.load_state_dict(state)
     assert_same(loaded, model)
     for lacking in "waiting.pending_last", "waiting.pending", ("plain.ids", "plain.weight", "plain.last"):
-        with pytest.raises(RuntimeError, match="expected the whole state"):
+        with pytest.raises(RuntimeError, match="the state of this keyed table lacks"):
             loaded.load_state_dict({key: one for key, one in state.items() if not key.startswith(lacking)})
 
 

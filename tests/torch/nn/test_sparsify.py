@@ -563,7 +563,7 @@ def test_log_names_a_weight_that_was_replaced_later_and_the_option_that_is_slow(
         ("_compat.num_users", _compat._function("_C._gone", "sparsify"), "_C._gone"),
         ("_compat.num_users", lambda tensor: 1, "count as users"),
         ("_compat.STATE_DICT_CODE", None, "intercepts state_dict"),
-        ("_compat.renew_gradient_hooks", id, "hooks outlast"),
+        ("_compat.renew_gradient_hooks", id, "hooks survive"),
         ("weights.self_check.engine_name", "reference", "no native engine"),
     ],
 )

@@ -282,8 +282,8 @@ def test_embedding_with_more_than_rows_is_rejected_or_kept_whole(start):
 
 
 PARTS = {
-    "make the view where it is used": lambda model: model.emb.weight.data[:1],
-    "copy.deepcopy can copy": lambda model: threading.Lock(),
+    "create the view where it is used": lambda model: model.emb.weight.data[:1],
+    "copy.deepcopy failed with TypeError": lambda model: threading.Lock(),
     "TorchScript": lambda model: torchscript.script(nn.Linear(1, 1)),
 }
 

@@ -103,7 +103,7 @@ def test_a_forgotten_zero_grad_is_rejected_when_the_layout_changes():
     table(torch.tensor([0])).sum().backward()
     assert micro_batches.step()
     table.weight.sum().backward()
-    with pytest.raises(gq.InvalidArgumentError, match="got the merged one again"):
+    with pytest.raises(gq.InvalidArgumentError, match="still holds the merged gradient"):
         micro_batches.step()
     table.zero_grad()
     table.weight.sum().backward()

@@ -332,16 +332,16 @@ BAD = {
     "model: expected a torch.nn.Module": lambda p, r: gqt.make_parameters(small().state_dict(), SGD),
     "0: .* got Embedding.10, 2, max_norm=1": lambda p, r: gqt.make_parameters(small(max_norm=1), SGD),
     "scale_grad_by_freq=True": lambda p, r: gqt.make_replica(small(scale_grad_by_freq=True), p),
-    "1.weight: expected values": lambda p, r: gqt.make_parameters(small().to("meta"), SGD),
+    "1.weight: .* has no values": lambda p, r: gqt.make_parameters(small().to("meta"), SGD),
     "has all its values": lambda p, r: gqt.make_parameters(small(), SGD, init=gq.init.Normal(0, 1)),
     "init: expected gq.init": lambda p, r: gqt.make_parameters(small(), SGD, init=nn.init.zeros_),
     "lazy module": lambda p, r: gqt.make_parameters(nn.LazyLinear(1), SGD),
     "expected float32 or float64": lambda p, r: gqt.make_parameters(small().half(), SGD),
-    "got a replica, in which": lambda p, r: gqt.load_parameters(r, p),
-    "got a replica; copy": lambda p, r: gqt.make_replica(r, p),
-    "got '2.weight'": lambda p, r: gqt.make_replica(small().append(nn.Linear(1, 1)), p),
+    "got a replica, whose table": lambda p, r: gqt.load_parameters(r, p),
+    "got a replica; to copy": lambda p, r: gqt.make_replica(r, p),
+    "'2.weight' is not among": lambda p, r: gqt.make_replica(small().append(nn.Linear(1, 1)), p),
     "got torch.float64": lambda p, r: gqt.load_parameters(small().double(), p),
-    "expected a buffer with values": lambda p, r: gqt.make_replica(nn.BatchNorm1d(1, device="meta"), p),
+    "buffer is on the meta device": lambda p, r: gqt.make_replica(nn.BatchNorm1d(1, device="meta"), p),
     "whole: expected": lambda p, r: gqt.make_replica(small(), p, whole="0"),
     "by row, got Linear": lambda p, r: enter(gqt.fetch(small(), {nn.Linear(1, 1): [1]})),
     "by row, got Embedding.10, 2": lambda p, r: enter(gqt.fetch(r, {small()[0]: [1]})),
@@ -411,9 +411,9 @@ def test_layer_that_was_frozen_at_first_is_rejected_as_such_and_the_advice_works
     group, params = gqt.make_parameters(model, SGD)
     replica = gqt.make_replica(model, params).requires_grad_()
     replica(torch.ones(1)).backward()
-    with pytest.raises(gq.InvalidArgumentError, match=r"0\.weight.* frozen at make_parameters"):
+    with pytest.raises(gq.InvalidArgumentError, match=r"0\.weight.* frozen when make_parameters"):
         gqt.apply_grad(group, replica, local_step=0)
-    with pytest.raises(gq.InvalidArgumentError, match=r"0\.weight.* frozen at make_parameters"):
+    with pytest.raises(gq.InvalidArgumentError, match=r"0\.weight.* frozen when make_parameters"):
         gqt.make_replica(model.requires_grad_(), params)
 
     group, params = gqt.make_parameters(model, SGD)

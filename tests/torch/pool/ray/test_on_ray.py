@@ -152,7 +152,7 @@ def test_dead_shard_ends_the_loop_and_leaves_a_model_that_can_be_loaded(ray_clus
     model = torch.nn.Embedding(4, 1, sparse=True)
     optimizer, saved = torch.optim.SGD(model.parameters()), {"weight": torch.ones(4, 1)}
     pool = gqt.WorkerPool(model, 0, target="ray", optimizer=optimizer)
-    with pytest.raises(gq.UnavailableError, match="resume from the program's last checkpoint"):
+    with pytest.raises(gq.UnavailableError, match="resume from your last checkpoint"):
         for _ in pool.backward(lambda model, ids: model(ids).sum(), torch.arange(2)):
             for action in (kill_the_shard, optimizer.step)[:: 1 if when == "before the step" else -1]:
                 action()

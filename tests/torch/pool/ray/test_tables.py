@@ -357,7 +357,7 @@ def test_uses_of_values_that_are_on_the_shards_are_rejected():
             next(iter(pool.backward(lambda model, _: model.weight.sum(), [0])))
         with pytest.raises(gq.InvalidArgumentError, match="end the block"), pool.gathered():
             next(iter(pool.backward(total, [torch.tensor(0)])))
-        with pytest.raises(gq.InvalidArgumentError, match="weight: expected no hooks"):
+        with pytest.raises(gq.InvalidArgumentError, match="weight: hooks cannot run"):
             model.weight.register_hook(print)
         with pytest.raises(gq.InvalidArgumentError, match="another pool"):
             on_ray(model, optimizer)
