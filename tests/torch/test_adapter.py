@@ -170,7 +170,7 @@ def test_a_device_that_is_not_there_is_rejected_before_anything_is_taken(make, d
     gqt.apply_grad(acc, embedding_with_gradient().weight)
     with (
         unchanged(acc),
-        pytest.raises(gq.InvalidArgumentError, match="device: .*(is not available|cannot hold values)"),
+        pytest.raises(gq.InvalidArgumentError, match=r"device: .*(is not available|cannot hold values)"),
     ):
         gqt.take_grad(acc, 1, device=device, timeout=0)
     assert gqt.take_grad(acc, 1, device="cpu", timeout=0)._nnz() == 2
@@ -207,7 +207,7 @@ def test_ids_that_no_tensor_holds_are_an_error_and_the_round_is_kept(make, row):
     assert acc.num_undelivered == 1
     assert acc.take_grad(1, timeout=0).indices.tolist() == [high]
     group.apply({"emb": gq.IndexedSlices(rows, np.array([high]))})
-    with pytest.raises(gq.InvalidArgumentError, match="emb: the shape .* exceeds"):
+    with pytest.raises(gq.InvalidArgumentError, match=r"emb: the shape .* exceeds"):
         gqt.take_grad(group, 1, timeout=0)
     assert group.num_undelivered == 1
     assert group.take(1, timeout=0)["emb"].indices.tolist() == [high]

@@ -23,7 +23,7 @@ bag, ids = torch.nn.EmbeddingBag.from_pretrained(torch.ones(2, 1), freeze=False,
 bag(ids).backward()
 optim.SGD(bag.parameters(), lr=0.5).step()
 assert bag.weight.tolist() == [[1.0], [0.5]]
-with pytest.raises(ImportError, match="fuse.*: PyTorch .* lacks the required torch._C._are_functorch_transforms_active"):
+with pytest.raises(ImportError, match="fuse.*: .* lacks the required torch._C._are_functorch_transforms_active"):
     fuse(bag)(ids)
 with pytest.raises(ImportError, match="keyed tables.*DisableTorchFunctionSubclass"):
     KeyedEmbedding(2)(ids)

@@ -380,23 +380,23 @@ def sgd(model, **options):
 
 
 REFUSED = {
-    "no momentum": lambda model: sgd(model, momentum=0.9),
-    "no weight_decay": lambda model: sgd(model, weight_decay=0.1),
-    "no maximize": lambda model: gqt.optim.SparseAdam(model.parameters(), maximize=True),
-    "no lr_decay": lambda model: torch.optim.Adagrad(model.parameters(), lr_decay=0.1),
-    "SGD, Adagrad.* got torch.optim.adam.Adam": lambda model: torch.optim.Adam(model.parameters()),
-    "one optimizer.* got 0": lambda model: None,
-    "one optimizer.* got 2": lambda model: [sgd(model), sgd(model)],
-    "no hooks": lambda model: model.weight.register_post_accumulate_grad_hook(print) and sgd(model),
-    "an embedding without max_norm": lambda model: setattr(model, "max_norm", 1.0) or sgd(model),
-    "float32 or float64": lambda model: sgd(model.half()),
+    "expected no momentum": lambda model: sgd(model, momentum=0.9),
+    "expected no weight_decay": lambda model: sgd(model, weight_decay=0.1),
+    "expected no maximize": lambda model: gqt.optim.SparseAdam(model.parameters(), maximize=True),
+    "expected no lr_decay": lambda model: torch.optim.Adagrad(model.parameters(), lr_decay=0.1),
+    "expected SGD, Adagrad.* got torch.optim.adam.Adam": lambda model: torch.optim.Adam(model.parameters()),
+    "expected one optimizer.* got 0": lambda model: None,
+    "expected one optimizer.* got 2": lambda model: [sgd(model), sgd(model)],
+    "hooks cannot run": lambda model: model.weight.register_post_accumulate_grad_hook(print) and sgd(model),
+    ".* does not support max_norm": lambda model: setattr(model, "max_norm", 1.0) or sgd(model),
+    "expected float32 or float64": lambda model: sgd(model.half()),
 }
 
 
 @pytest.mark.parametrize("words", REFUSED)
 def test_table_that_cannot_work_on_the_shards_is_rejected_by_name(words):
     model, _ = zeros()
-    with pytest.raises(gq.InvalidArgumentError, match=f"weight: expected {words}"):
+    with pytest.raises(gq.InvalidArgumentError, match=f"weight: {words}"):
         on_ray(model, REFUSED[words](model))
     assert model.weight.ravel().tolist() == [0] * 4
 
