@@ -54,7 +54,7 @@ def test_policies_reject_what_they_cannot_be(bad):
 
 @pytest.mark.parametrize("weight", ["inverse", math.exp])
 def test_decay_is_rejected_where_it_would_do_nothing(weight):
-    with pytest.raises(gq.InvalidArgumentError, match="decay: only 'exponential' uses a decay"):
+    with pytest.raises(gq.InvalidArgumentError, match="decay: expected None unless weight='exponential'"):
         Weighted(weight, decay=0.9)
 
 

@@ -27,5 +27,5 @@ def test_memory_error_always_gives_a_reason(monkeypatch, error, reason):
         host.state(handle)
     with pytest.raises(ResourceExhaustedError, match=f"no memory for the state: {reason}$"):
         host.load_state(handle, {})
-    with pytest.raises(ResourceExhaustedError, match=f"no memory for the result: {reason}; the gradients are kept"):
+    with pytest.raises(ResourceExhaustedError, match=f"no memory for the result: {reason}; the round is kept"):
         host.merge(Batch([], ((1,),), num_gradients=0, num_bytes=0, step=0, serial=0, workers=()))

@@ -351,7 +351,8 @@ class RoundHost:
                     members.append(self._reducers[i].merge(blocks, shape, batch.num_gradients))
         except MemoryError as error:
             raise ResourceExhaustedError(
-                f"no memory for the result: {describe_memory_error(error)}; the gradients are kept for the next call"
+                f"no memory for the result: {describe_memory_error(error)}; the round is kept for the next "
+                "take_grad call"
             ) from error
         if self._defers:  # Late gradients have moved into the new log. Compact now, in case no apply follows.
             self._compactor.look(self.round)

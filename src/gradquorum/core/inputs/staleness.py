@@ -172,7 +172,9 @@ class Weighted(AbstractStaleness):
         if decay is None:
             decay = 0.5
         elif word != "exponential":
-            raise InvalidArgumentError(f"decay: only 'exponential' uses a decay, got decay={decay!r} with {weight!r}")
+            raise InvalidArgumentError(
+                f"decay: expected None unless weight='exponential', got {decay!r} with {weight!r}"
+            )
         if isinstance(decay, bool) or not isinstance(decay, numbers.Real) or not 0 < decay < 1:
             raise InvalidArgumentError(f"decay: expected a number above 0 and below 1, got {decay!r}")
         base = float(decay)

@@ -160,7 +160,7 @@ def check_may_wait(lock: AnyLock) -> None:
     """
     if lock._is_owned():  # threading.Condition uses the same private method.
         raise GradQuorumError(
-            "this call would wait forever: it was made by a signal handler or finalizer that interrupted another "
+            "this call would deadlock: it was made by a signal handler or finalizer that interrupted another "
             "call on the same accumulator; wait in another thread, or use timeout=0"
         )
 
