@@ -223,7 +223,7 @@ def test_file_of_others_in_the_place_of_the_key_is_rejected_and_stays(tmp_path, 
     key = tmp_path / "server.key"
     key.write_bytes(content)
     key.chmod(0o640)
-    with pytest.raises(gq.InvalidArgumentError, match="key file would overwrite .* an unrelated file"):
+    with pytest.raises(gq.InvalidArgumentError, match=r"key file would overwrite .* an unrelated file"):
         gq.Server(tmp_path / "server")
     assert (key.read_bytes(), stat.S_IMODE(key.stat().st_mode)) == (content, 0o640)
 

@@ -235,7 +235,7 @@ def test_any_name_makes_a_file_in_the_folder(folder, name):
 def test_name_that_makes_no_file_name_is_rejected(folder):
     with serving(folder) as server:
         for name in ("x" * 244, "ж" * 41):
-            with pytest.raises(gq.InvalidArgumentError, match="file name would have .* at most 255 bytes"):
+            with pytest.raises(gq.InvalidArgumentError, match=r"file name would have .* at most 255 bytes"):
                 sparse(server, name)
         accept(sparse(server, "x" * 243), [0], [1.0])
     assert files(folder) == ["x" * 243 + ".safetensors"]

@@ -352,7 +352,7 @@ def test_server_rejects_a_damaged_journal_and_keeps_the_files(crashed, name):
     before = {path: path.read_bytes() for path in folder.iterdir()}
     with serving(folder, every=0) as server:
         for come in (sparse, lambda server: gq.attach("emb", server)):
-            with pytest.raises(gq.InvalidArgumentError, match=r"with an intact copy.*emb\.journal.*damaged"):
+            with pytest.raises(gq.InvalidArgumentError, match=r"with an intact copy(?=.*emb\.journal).*damaged"):
                 come(server)
     assert {path: path.read_bytes() for path in folder.iterdir()} == before
 
