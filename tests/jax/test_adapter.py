@@ -195,7 +195,7 @@ def test_a_round_of_more_rows_than_size_is_kept(make, run):
     acc = make.sparse("float32", (10, 2))
     gqj.apply_grad(acc, (IDS, ROWS))
     expected = jax.errors.JaxRuntimeError
-    with pytest.raises(expected, match=r"a size of 2 or more \(the rows in the round\), got 1"):
+    with pytest.raises(expected, match=r"a size of 2 or more \(the merged gradient's rows\), got 1"):
         jax.block_until_ready(run(lambda: gqj.take_grad(acc, 1, size=1, timeout=0))())
     assert acc.num_undelivered == 1
     np.testing.assert_array_equal(gqj.take_grad(acc, 1, timeout=0)[1], MERGED)
@@ -249,7 +249,7 @@ def test_dtypes_that_jax_narrows_are_rejected_before_anything_is_taken(make):
     [
         ([1.5], [[1.0]], "ids: expected integers, got float32"),
         ([True], [[1.0]], "ids: expected integers, got bool"),
-        ([[1]], [[1.0]], r"expected a vector and a row for each id, got shapes \(1, 1\)"),
+        ([[1]], [[1.0]], r"expected a vector of ids and one row per id, got shapes \(1, 1\)"),
         ([1, 2], [[1.0]], r"got shapes \(2,\) and \(1, 1\)"),
         ([1], 1.0, r"got shapes \(1,\) and \(\)"),
     ],
@@ -269,11 +269,11 @@ def test_odd_arguments_are_rejected_and_nothing_is_taken(make):
         (lambda: gqj.take_grad(acc, 0), "must be positive"),
         (lambda: gqj.take_grad(acc, 1, size=-1), "size: expected 0 or more"),
         (lambda: gqj.take_grad(acc, 1, size=1.5), "size: expected an integer"),
-        (lambda: gqj.take_grad(acc, 1, size=5), "knows the shape of what it returns"),
-        (lambda: gqj.take_bcoo(acc, 1), "one with a number of rows"),
-        (lambda: jax.jit(lambda: gqj.take_grad(acc, 1))(), "size: expected a number of rows in a traced function"),
+        (lambda: gqj.take_grad(acc, 1, size=5), "needs a static result shape"),
+        (lambda: gqj.take_bcoo(acc, 1), "shape includes the number of rows"),
+        (lambda: jax.jit(lambda: gqj.take_grad(acc, 1))(), "size is required in a traced function"),
         (lambda: gqj.take_grad(group, 1, size={"c": 1}), r"a number for each of \['a'\]"),
-        (lambda: gqj.take_grad(group, 1, size=5), "b: expected an accumulator that knows"),
+        (lambda: gqj.take_grad(group, 1, size=5), "b: the size argument needs a static"),
         (lambda: jax.jit(lambda copy: gqj.apply_grad(acc, (IDS, ROWS), copy=copy))(True), "expected True in a traced"),
         (lambda: gqj.take_grad("acc", 1), "got str"),
         (lambda: gqj.apply_grad("acc", (IDS, ROWS)), "got str"),

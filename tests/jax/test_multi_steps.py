@@ -108,7 +108,7 @@ def test_what_is_left_is_divided_by_its_own_count():
     updates, state = tx.flush(state, params)
     assert_close(gqj.apply_updates(params, updates), train_dense(optax.sgd(0.1), [BATCHES[:2]]))
     assert (int(state.mini_step), int(state.gradient_step)) == (0, 1)
-    with pytest.raises(gq.InvalidArgumentError, match="gradients that are held, got none"):
+    with pytest.raises(gq.InvalidArgumentError, match="no gradients have been accumulated"):
         tx.flush(state, params)
 
 
@@ -170,7 +170,7 @@ def test_two_states_share_nothing():
 
 
 def test_init_in_a_traced_function_is_rejected():
-    with pytest.raises(gq.InvalidArgumentError, match="init: expected a call outside of traced functions"):
+    with pytest.raises(gq.InvalidArgumentError, match="init cannot be called in a traced function"):
         jax.jit(gqj.MultiSteps(optax.sgd(0.1), 2).init)(parameters())
 
 
@@ -246,19 +246,19 @@ def test_gradients_that_do_not_fit_are_rejected_and_nothing_changes():
     state = tx.init(params)
     grads = gradients(params, jnp.array([1]))
     for bad, words in [
-        ({"table": grads["table"]}, "expected a tree like that of the parameters"),
-        ({**grads, "bias": jnp.ones(3)}, "bias.*expected a gradient of the shape"),
+        ({"table": grads["table"]}, "tree structure does not match the parameters"),
+        ({**grads, "bias": jnp.ones(3)}, "bias.*shape .* does not match the parameter"),
         (
             {**grads, "table": gqj.as_bcoo(jnp.array([1]), jnp.ones((1, 2)), 11)},
-            "table.*expected a gradient of the shape",
+            "table.*shape .* does not match the parameter",
         ),
     ]:
         with pytest.raises(gq.InvalidArgumentError, match=words):
             tx.update(bad, state, params)
     _, state = tx.update(grads, state, params)
     for bad, words in [
-        (dense(grads), "expected gradients as before"),
-        ({**grads, "bias": grads["bias"].astype(jnp.float16)}, "expected gradients as before"),
+        (dense(grads), "same layout as earlier gradients"),
+        ({**grads, "bias": grads["bias"].astype(jnp.float16)}, "same layout as earlier gradients"),
         ({**grads, "table": gqj.as_bcoo(jnp.array([12]), jnp.ones((1, 2)), 10)}, "index is 12 exceeded 10"),
     ]:
         with pytest.raises(gq.InvalidArgumentError, match=words):
@@ -275,7 +275,7 @@ def test_an_inner_state_that_is_no_table_of_rows_is_rejected():
     )
     params = {"table": jnp.ones((10, 2))}
     tx = gqj.MultiSteps(crossed, 1)
-    with pytest.raises(gq.InvalidArgumentError, match="a row for each row of the parameter"):
+    with pytest.raises(gq.InvalidArgumentError, match="must have one row per table row"):
         tx.update({"table": gradients(parameters(), jnp.array([1]))["table"]}, tx.init(params), params)
 
 
@@ -298,7 +298,7 @@ def test_adafactor_is_rejected_if_its_state_is_factored(factored, jit):
     grads = {"table": gqj.as_bcoo(jnp.array([1, 7]), jnp.ones((2, 8)), 10), "other": jnp.ones((10, 8))}
     update = jax.jit(tx.update) if jit else tx.update
     if factored:
-        with pytest.raises(gq.InvalidArgumentError, match=r"table.*a row for each row.*min_dim_size_to_factor"):
+        with pytest.raises(gq.InvalidArgumentError, match=r"table.*one row per table row.*min_dim_size_to_factor"):
             update(grads, tx.init(params), params)
     else:
         assert int(update(grads, tx.init(params), params)[1].gradient_step) == 1

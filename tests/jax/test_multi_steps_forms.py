@@ -33,7 +33,7 @@ def test_a_rejected_first_gradient_decides_on_no_form(jit, bad):
         updates, state = update(rows(ids), state, PARAMS)
     table = gqj.apply_updates(PARAMS, updates)["table"].ravel()
     np.testing.assert_array_equal(table[np.array([0, 1, 7])], [1, -0.5, 0.5])
-    with pytest.raises(gq.InvalidArgumentError, match="expected gradients as before"):
+    with pytest.raises(gq.InvalidArgumentError, match="same layout as earlier gradients"):
         update({"table": jnp.ones((10, 1))}, state, PARAMS)
 
 
@@ -43,7 +43,7 @@ def test_a_program_that_was_traced_before_another_form_was_held_is_rejected_when
     sparse = jax.jit(tx.update).lower(rows([1]), state, PARAMS).compile()
     dense = {"table": jnp.ones((10, 1))}
     tx.update(dense, state, PARAMS)
-    with pytest.raises(jax.errors.JaxRuntimeError, match="expected gradients as before"):
+    with pytest.raises(jax.errors.JaxRuntimeError, match="same layout as earlier gradients"):
         jax.block_until_ready(sparse(rows([1]), state, PARAMS))
     updates, _ = tx.update(dense, state, PARAMS)
     np.testing.assert_array_equal(updates["table"], -1)

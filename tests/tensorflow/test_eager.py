@@ -82,7 +82,7 @@ def test_rejections_are_tensorflows_errors(tf, gqtf, call, error, words):
 def test_dense_gradient_in_place_of_slices_is_rejected_with_the_alternative(tf, gqtf):
     acc = gqtf.SparseConditionalAccumulator(tf.float32, shape=[5, 1])
     words = (
-        "expected tf.IndexedSlices, got EagerTensor; give ids and rows to apply_grad, and a dense gradient to a Cond"
+        "expected tf.IndexedSlices, got EagerTensor; pass ids and rows to apply_grad, or use a ConditionalAccumulator"
     )
     with pytest.raises(tf.errors.InvalidArgumentError, match=words):
         acc.apply_indexed_slices_grad(tf.ones([5, 1]))

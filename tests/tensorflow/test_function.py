@@ -49,7 +49,7 @@ def test_accumulator_made_in_a_function_without_a_shared_name_is_rejected(tf, gq
     def make():
         gqtf.SparseConditionalAccumulator(tf.float32)
 
-    with pytest.raises(ValueError, match="make it outside, or give it a shared_name"):
+    with pytest.raises(ValueError, match="create it outside the function, or pass a shared_name"):
         make()
 
 
@@ -148,7 +148,7 @@ def test_wrong_dtype_is_rejected_when_the_function_is_traced(tf, gqtf):
 
 def test_eager_accumulator_in_a_graph_of_tensorflow_1_is_rejected(tf, gqtf, in_graph):
     acc = gqtf.SparseConditionalAccumulator(tf.float32)
-    with in_graph.build(), pytest.raises(gq.InvalidArgumentError, match="make it while that graph is the default"):
+    with in_graph.build(), pytest.raises(gq.InvalidArgumentError, match="create it under that graph's as_default"):
         acc.num_accumulated()
 
 
@@ -163,7 +163,7 @@ def test_accumulator_of_a_graph_outside_of_it_is_rejected_with_what_to_do(tf, gq
         gradient = ([1], [[1.0]]) if kind.startswith("Sparse") else ([1.0],)
         calls = [lambda: acc.apply_grad(*gradient), lambda: acc.take_grad(1), acc.num_accumulated]
         for call in [*calls, lambda: acc.set_global_step(1), tf.function(lambda: acc.take_grad(1))]:
-            with pytest.raises(tf.errors.InvalidArgumentError, match="emb: expected a call while its graph is the def"):
+            with pytest.raises(tf.errors.InvalidArgumentError, match=r"emb: .* cannot be used outside it"):
                 call()
 
 

@@ -226,4 +226,4 @@ def test_round_whose_delivery_could_not_be_told_is_logged(watched, run_thread, c
     assert offers.read(number) == "a round"
     mark(token)
     broken.taking.result()
-    assert "a round was delivered, but could not be confirmed" in caplog.text
+    assert "a result was delivered, but its receipt could not be confirmed" in caplog.text

@@ -267,8 +267,8 @@ def test_invalid_arguments_are_rejected_and_leave_the_graph_alone(v1, gqtf, mode
         "global_step: expected": lambda: sync.apply_gradients([(one, m.bias)]),
         "got float": lambda: sync.apply_gradients([(1.0, m.bias)], m.step),
         "add them up": lambda: sync.apply_gradients([(one, m.bias)] * 2, m.step),
-        "get_chief_queue_runner: expected": sync.get_chief_queue_runner,
-        "the hook: expected": sync.make_session_run_hook(True).begin,
+        "get_chief_queue_runner: call minimize": sync.get_chief_queue_runner,
+        "the hook: call minimize": sync.make_session_run_hook(True).begin,
         "num_tokens: expected at least 2": lambda: m.sync.get_init_tokens_op(1),
     }.items():
         with pytest.raises(ValueError, match=words):

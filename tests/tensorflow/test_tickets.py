@@ -124,7 +124,7 @@ def test_rejected_gradients_are_forgotten_too(store):
 
 
 def test_ticket_that_is_not_here_is_an_error_and_no_wrong_mean(store):
-    with pytest.raises(RuntimeError, match="1 of 2 gradients of the round are not here"):
+    with pytest.raises(RuntimeError, match="1 of 2 gradients are missing from this process"):
         Take(store).fetch(offer(store, 1.0), 2**60)
 
 

@@ -56,9 +56,8 @@ class Window:
         """Log a warning if the state's count differs from the window's, as after restoring an older state."""
         if int(mini_step) != self.reported:
             _logger.warning(
-                "MultiSteps: the state's mini_step is %d, but %d gradients are actually "
-                "accumulated, and the next step uses those. Use each state once, save it right after a step or "
-                "flush(), and restore it into a new tx.init(params)",
+                "MultiSteps: the state counts %d held gradients, but %d are held, and the next step uses those. Use "
+                "each state once, save it right after a step or flush(), and restore it into a new tx.init(params)",
                 int(mini_step),
                 self.num_held,
             )

@@ -252,7 +252,7 @@ def test_late_unseen_write_to_a_large_buffer_is_an_error(pool_for):
     model = nn.Linear(1, 1)
     model.register_buffer("bank", torch.zeros(100_000))
     with pytest.raises(
-        gq.InvalidArgumentError, match=r"m.bank: expected writes that the pool can detect in such a large value"
+        gq.InvalidArgumentError, match=r"m.bank: this value was modified .* too large for the pool to check"
     ):
         for step in pool_for(model).backward(lambda model, _: model.weight.sum(), range(60)):
             model.bank.data.add_(step.number == 5)
@@ -290,7 +290,7 @@ def test_write_at_each_step_is_followed_whatever_the_size(pool_for, kind):
 def test_late_write_is_an_error_before_the_loop_ends(pool_for, kind):
     make, write, _ = LARGE[kind]
     model = nn.Linear(1, 1)
-    with pytest.raises(gq.InvalidArgumentError, match=r"m\.data: expected writes"):
+    with pytest.raises(gq.InvalidArgumentError, match=r"m\.data: this value was modified"):
         for step in pool_for(model).backward(lambda model, _: model.bias.sum(), range(24)):
             if step.number == 1:
                 model.data = make()
@@ -301,7 +301,10 @@ def test_late_write_is_an_error_before_the_loop_ends(pool_for, kind):
 def test_late_write_by_the_loss_is_an_error_before_the_loop_ends():
     model = nn.Linear(1, 1)
     model.bank = torch.zeros(100_000)
-    with gq.torch.WorkerPool(model, 0) as pool, pytest.raises(gq.InvalidArgumentError, match="bank: expected writes"):
+    with (
+        gq.torch.WorkerPool(model, 0) as pool,
+        pytest.raises(gq.InvalidArgumentError, match="bank: this value was modified"),
+    ):
         list(pool.backward(lambda model, number: model.bias.sum() + model.bank.data.add_(number == 5)[0], range(8)))
 
 
@@ -487,9 +490,7 @@ def test_write_to_a_parameter_is_an_error_and_changes_nothing(pool_for, write, w
 
     model = Net()
     before, pool = model.emb.weight.detach().clone(), pool_for(model)
-    with pytest.raises(
-        gq.InvalidArgumentError, match=r"m.emb.weight: expected a loss_of that only reads .* loop's body"
-    ):
+    with pytest.raises(gq.InvalidArgumentError, match=r"m.emb.weight: loss_of must only read .* loop's body"):
         list(pool.backward(loss_of, range(12)))
     assert torch.equal(model.emb.weight, before)
     assert [step.loss for step in pool.backward(loss_of, [1] * 6)] == pytest.approx([before.sum().item()] * 2, abs=1e-4)
@@ -504,18 +505,18 @@ OUTSIDE = nn.Linear(1, 1)
         (
             lambda model, _: model.emb.weight[0],
             0,
-            r"one number, or \(loss, anything\); got a torch.float32 tensor \[4\]",
+            r"one element, or \(loss, anything\); got a torch.float32 tensor \[4\]",
         ),
-        (lambda model, _: 0.5, 0, "one number, .* got float"),
-        (lambda model, ids: model(ids).detach(), BATCHES[0], "got one that needs no gradient"),
-        (lambda model, ids: model(ids) * OUTSIDE.bias, 0, r"loss_of: .*OUTSIDE.weight: expected only .*ModuleDict"),
+        (lambda model, _: 0.5, 0, "one element, .* got float"),
+        (lambda model, ids: model(ids).detach(), BATCHES[0], "got one that does not require grad"),
+        (lambda model, ids: model(ids) * OUTSIDE.bias, 0, r"loss_of: .*OUTSIDE.weight: .* trains only .*ModuleDict"),
         (
             lambda model, _: __import__("tests.torch.pool.plain_loop", fromlist=["_"]).torch.nn.Linear(1, 1).bias.sum(),
             0,
-            "expected only the model's",
+            "trains only the model's",
         ),
-        (lambda model, ids: (loss := model(ids), loss.backward(retain_graph=True)), BATCHES[0], "delete its backward"),
-        (call, torch.ones(2, requires_grad=True), "batch 0: expected only the model's parameters"),
+        (lambda model, ids: (loss := model(ids), loss.backward(retain_graph=True)), BATCHES[0], "remove its backward"),
+        (call, torch.ones(2, requires_grad=True), "batch 0: .* trains only the model's parameters"),
         (call, (one for one in ()), "batch 0: cannot be pickled"),
     ],
 )

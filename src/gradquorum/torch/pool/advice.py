@@ -77,7 +77,7 @@ class Advisor:
                     # Under `gradquorum run`, the first optimizer step makes this table's gradients sparse.
                     if ledger.is_enabled and is_first_step:
                         continue
-                    remedy = "create it with sparse=True, or on one machine call gq.torch.sparsify(model)"
+                    remedy = "make it with sparse=True, or on one machine call gq.torch.sparsify(model)"
                     if module.sparse or (
                         type(weight) is SparsifiedWeight and type(weight.deferred) is ChiefDeferredUpdates
                     ):
@@ -146,5 +146,5 @@ class Advisor:
         if ours and all(one.grad is None for one in ours):
             self._advise(
                 "optimizer.step() has no gradients: the loop's body has cleared the gradients that the pool "
-                "computed. Remove the zero_grad() call before optimizer.step(); the pool replaces .grad in each step"
+                "computed. Delete the zero_grad() call before optimizer.step(); the pool replaces .grad in each step"
             )

@@ -98,7 +98,7 @@ def test_updates_are_deferred_before_and_after_a_pool_and_a_write_to_a_workers_c
     with gqt.WorkerPool(model, 0, batches_per_step=2) as pool:
         assert train(pool, model, optimizer) == WAITS
         for use in "write", "write rows", "max_norm":
-            with pytest.raises(gq.InvalidArgumentError, match=r"0\.weight.*only reads"):
+            with pytest.raises(gq.InvalidArgumentError, match=r"0\.weight.*must only read"):
                 list(pool.backward(loss_of, [(torch.arange(6), use)]))
     alone(model, optimizer)
     assert is_deferring(model[0].weight)

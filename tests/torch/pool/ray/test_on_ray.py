@@ -159,7 +159,7 @@ def test_dead_shard_ends_the_loop_and_leaves_a_model_that_can_be_loaded(ray_clus
     with pytest.raises(gq.UnavailableError, match="resume from"):
         pool.close()
     assert np.isnan(model.weight.detach().numpy()).all()
-    with pytest.raises(gq.UnavailableError, match="weight: expected values to save"):
+    with pytest.raises(gq.UnavailableError, match="weight: cannot be saved"):
         model.state_dict()
     model.load_state_dict(saved)
     assert model(torch.tensor(1)) == 1

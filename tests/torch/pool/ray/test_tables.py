@@ -248,7 +248,7 @@ def test_lost_table_cannot_be_saved_until_it_is_loaded(monkeypatch, is_keyed):
         monkeypatch.setattr(pool.parameters._store, "read_table", lose)
     model.load_state_dict({}, strict=False)
     for save in model.state_dict, optimizer.state_dict, lambda: pickle.dumps(model):
-        with pytest.raises(gq.UnavailableError, match=r"0\.weight: expected values to save"):
+        with pytest.raises(gq.UnavailableError, match=r"0\.weight: cannot be saved"):
             save()
     model.load_state_dict(saved[0])
     optimizer.load_state_dict(saved[1])
@@ -312,7 +312,7 @@ def test_other_parameters_travel_when_they_have_changed_and_workers_cannot_chang
             (model.bias if step.number == 2 else model.weight).data += 1
             expected = model(torch.ones(2)).item()
         assert sent == [[], ["trained"], ["trained"], ["frozen", "trained"]]
-        with pytest.raises(gq.InvalidArgumentError, match="bias: expected a loss_of that only reads"):
+        with pytest.raises(gq.InvalidArgumentError, match="bias: loss_of must only read"):
             next(iter(pool.backward(writes, [0])))
 
 
@@ -355,7 +355,7 @@ def test_uses_of_values_that_are_on_the_shards_are_rejected():
     with on_ray(model, optimizer) as pool:
         with pytest.raises(gq.InvalidArgumentError, match=r"'weight', whose table is on the shards.*sparse=False"):
             next(iter(pool.backward(lambda model, _: model.weight.sum(), [0])))
-        with pytest.raises(gq.InvalidArgumentError, match="end the block"), pool.gathered():
+        with pytest.raises(gq.InvalidArgumentError, match="exit the `with"), pool.gathered():
             next(iter(pool.backward(total, [torch.tensor(0)])))
         with pytest.raises(gq.InvalidArgumentError, match="weight: hooks cannot run"):
             model.weight.register_hook(print)

@@ -144,7 +144,7 @@ class ForkedDeferredUpdates(DeferredUpdates):
                 return
             if memory_of(tensor).data_ptr() != self._weight.ctypes.data:
                 raise ClosedError(
-                    f"{what}: a DataLoader worker cannot read the optimizer state of a pool's table while updates "
+                    f"{what}: a DataLoader worker cannot read the optimizer's state of a pool's table while updates "
                     "are deferred; pass the worker a clone()"
                 )
             for piece in slices(len(self._weight), _ROWS_AT_ONCE):

@@ -56,7 +56,7 @@ def row_optimizer(name: str, optimizer: Any, group: Mapping[str, Any]) -> RowOpt
     for option in (*_UNSUPPORTED_OPTIONS, "weight_decay") if kind in _WITH_COUPLED_DECAY else _UNSUPPORTED_OPTIONS:
         if group.get(option):
             raise InvalidArgumentError(
-                f"optimizer: {name}: {option}={group[option]!r} is not supported for a table on the shards; put the "
+                f"optimizer: {name}: expected no {option} for a table on the shards, got {group[option]!r}; put the "
                 f"table in a parameter group without it; {DENSE_HINT}"
             )
     options = {option: group[option] for option in kind.__struct_fields__ if option in group}
