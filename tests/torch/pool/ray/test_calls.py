@@ -108,5 +108,5 @@ def test_timeout_names_all_batches_of_the_request_that_is_late(monkeypatch):
     steps = train(Model.forward, BATCHES, timeout=1000)
     next(steps)
     monkeypatch.setattr(InlineBackend, "receive", lambda backend, timeout: [])
-    with pytest.raises(gq.DeadlineExceededError, match=r"waits for batch 4 .*, batch 5 .*, batch 6 .*, batch 7 "):
+    with pytest.raises(gq.DeadlineExceededError, match=r"waiting for batch 4 .*, batch 5 .*, batch 6 .*, batch 7 "):
         next(steps)
