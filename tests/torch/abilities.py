@@ -1,10 +1,10 @@
-"""What the installed PyTorch can do by itself."""
+"""Feature detection for the installed PyTorch."""
 
 import torch
 
 
 def adagrad_steps_added_groups():
-    """Tell whether Adagrad makes the state of a group that is added. Older ones do not."""
+    """Return whether Adagrad creates state for a group from `add_param_group`. Older versions do not."""
     first, added = (torch.zeros(1, requires_grad=True) for _ in range(2))
     optimizer = torch.optim.Adagrad([first])
     optimizer.add_param_group({"params": [added]})

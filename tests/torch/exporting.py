@@ -1,4 +1,4 @@
-"""The ways out of PyTorch. Each takes a model, an example and a path, and returns what serves inputs of any size."""
+"""Exporters. Each takes a model, example inputs and a path, and returns a callable for inputs of any size."""
 
 import functools
 import subprocess
@@ -11,7 +11,7 @@ import torch
 from tests.torch import torchscript
 
 QUIET = pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
-"""PyTorch's exporters warn of their own future. A warning that a trace may be wrong stays an error."""
+"""Ignore the exporters' deprecation warnings. A warning that a trace may be incorrect remains an error."""
 
 
 def program_of(model, example, strict=False):
@@ -48,7 +48,7 @@ WAYS = {
 
 
 def run_without_gradquorum(code, folder):
-    """Return what some code prints in a process where importing gradquorum raises."""
+    """Run code in a process that cannot import gradquorum, and return its output."""
     code = "import sys; sys.modules['gradquorum'] = None\n" + textwrap.dedent(code)
     done = subprocess.run([sys.executable, "-c", code], cwd=folder, capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr

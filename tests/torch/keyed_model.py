@@ -1,4 +1,4 @@
-"""A model with keyed tables, and ids from all over the 64 bits."""
+"""A model with keyed tables, and ids that span the whole int64 range."""
 
 import torch
 

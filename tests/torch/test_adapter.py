@@ -1,4 +1,4 @@
-"""`gradquorum.torch`: gradients of parameters in, tensors out, and optimizers that step as after a backward pass."""
+"""`gradquorum.torch`: applying parameters' gradients, taking tensors, and assigning them for an optimizer step."""
 
 import numpy as np
 import pytest
@@ -21,7 +21,7 @@ def embedding_with_gradient(ids=(7, 1, 7), dtype=torch.float32, sparse=True):
     return embedding
 
 
-def test_parameter_or_its_gradient_is_applied_and_stays(make):
+def test_apply_accepts_a_parameter_or_its_gradient_and_keeps_the_grad(make):
     acc = make.sparse("float32", (10, 2))
     weight = embedding_with_gradient().weight
     grad = weight.grad
@@ -35,7 +35,7 @@ def test_parameter_or_its_gradient_is_applied_and_stays(make):
 
 @pytest.mark.parametrize("shape", [None, (10, 2), (None, 2), (10, None)])
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16", "float32", "float64"])
-def test_every_dtype_and_shape_goes_in_and_comes_out(make, dtype, shape):
+def test_every_dtype_and_shape_round_trips(make, dtype, shape):
     acc = make.sparse(dtype, shape)
     gqt.apply_grad(acc, embedding_with_gradient(dtype=getattr(torch, dtype)).weight)
     grad = gqt.take_grad(acc, 1, timeout=0)
@@ -48,7 +48,7 @@ def test_every_dtype_and_shape_goes_in_and_comes_out(make, dtype, shape):
 
 
 @pytest.mark.parametrize("shape", [None, (10, 2)])
-def test_of_a_sparse_parameter_its_gradient_is_meant(make, shape):
+def test_apply_uses_the_gradient_of_a_sparse_parameter(make, shape):
     acc = make.sparse("float32", shape)
     matrix = torch.sparse_coo_tensor([[7, 1]], torch.ones(2, 2), (10, 2), check_invariants=True).coalesce()
     matrix.requires_grad_()
@@ -59,7 +59,7 @@ def test_of_a_sparse_parameter_its_gradient_is_meant(make, shape):
     np.testing.assert_array_equal(acc.take_grad(1, timeout=0).values, [[3, 3], [3, 3]])
 
 
-def test_what_is_taken_may_be_written_to_and_a_round_without_rows_is_empty(make):
+def test_taken_tensor_is_writable_and_empty_for_a_round_without_rows(make):
     acc = make.sparse("float32", None)
     acc.apply_grad([], np.empty((0, 2), np.float32))
     grad = gqt.take_grad(acc, 1, timeout=0)
@@ -69,7 +69,7 @@ def test_what_is_taken_may_be_written_to_and_a_round_without_rows_is_empty(make)
     gqt.take_grad(acc, 1, timeout=0)._values().mul_(2)
 
 
-def test_worker_dense_and_group(make):
+def test_apply_accepts_workers_dense_accumulators_and_groups(make):
     weight = embedding_with_gradient().weight
     bias = torch.nn.Parameter(torch.zeros(2))
     bias.grad = torch.tensor([1.0, 2.0])
@@ -116,7 +116,7 @@ def test_a_merged_gradient_is_assigned_without_a_copy(make):
     ],
     ids=range(9),
 )
-def test_what_is_no_gradient_is_rejected(make, grad, words):
+def test_invalid_gradient_is_rejected(make, grad, words):
     acc = make.sparse("float32", (10, 2))
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=words):
         gqt.apply_grad(acc, grad)
@@ -124,7 +124,7 @@ def test_what_is_no_gradient_is_rejected(make, grad, words):
         gqt.apply_grad(worker, grad)
 
 
-def test_group_gradient_that_was_taken_can_be_submitted_again(make):
+def test_taken_group_gradient_can_be_submitted_again(make):
     group = make.group({"emb": gq.SparseSpec("float32", (10, 2)), "bias": gq.DenseSpec("float32", (1,))})
     gqt.apply_grad(group, {"emb": embedding_with_gradient().weight})
     taken = gqt.take_grad(group, 1)
@@ -135,7 +135,7 @@ def test_group_gradient_that_was_taken_can_be_submitted_again(make):
     assert torch.equal(again["emb"].to_dense(), taken["emb"].to_dense())
 
 
-def test_what_is_no_accumulator_is_rejected(make):
+def test_apply_rejects_a_mismatch_between_accumulator_and_gradient(make):
     weight = embedding_with_gradient().weight
     group = make.group({"emb": gq.SparseSpec("float32", (10, 2))})
     with unchanged(group), pytest.raises(gq.InvalidArgumentError, match="pass a dict from member names"):
@@ -156,7 +156,7 @@ def test_what_is_no_accumulator_is_rejected(make):
                 gqt.apply_grad(each, {"emb": weight})
 
 
-def test_stale_and_timed_out_are_what_they_are_for_the_accumulator(make):
+def test_stale_gradients_and_timeouts_behave_as_on_the_accumulator(make):
     acc = make.sparse("float32", (10, 2))
     acc.set_global_step(3)
     assert gqt.apply_grad(acc, embedding_with_gradient().weight, local_step=2).lag == 1
@@ -165,7 +165,7 @@ def test_stale_and_timed_out_are_what_they_are_for_the_accumulator(make):
 
 
 @pytest.mark.parametrize("device", ["nonsense", "meta", [], f"cuda:{torch.cuda.device_count()}"], ids=str)
-def test_a_device_that_is_not_there_is_rejected_before_anything_is_taken(make, device):
+def test_unavailable_device_is_rejected_before_anything_is_taken(make, device):
     acc = make.sparse("float32", (10, 2))
     gqt.apply_grad(acc, embedding_with_gradient().weight)
     with (
@@ -177,16 +177,16 @@ def test_a_device_that_is_not_there_is_rejected_before_anything_is_taken(make, d
 
 
 @pytest.mark.parametrize("shape", [(10, 2), None], ids=str)
-def test_result_stays_in_this_machine_whatever_the_default_device_of_torch(make, shape):
+def test_result_is_on_the_cpu_regardless_of_the_default_device(make, shape):
     acc = make.sparse("float32", shape)
     acc.apply_grad([7, 1], np.ones((2, 2), np.float32))
-    with torch.device("meta"):  # stands for a GPU
+    with torch.device("meta"):  # The meta device stands in for a GPU.
         grad = gqt.take_grad(acc, 1, timeout=0)
     assert grad.device.type == "cpu"
     assert grad.values().tolist() == [[1, 1], [1, 1]]
 
 
-def test_optimizer_of_sync_replicas_steps_whatever_the_default_device_of_torch():
+def test_sync_replicas_optimizer_steps_regardless_of_the_default_device():
     weight = torch.nn.Parameter(torch.ones(10, 2))
     group = gq.AccumulatorGroup({"emb": gq.SparseSpec("float32", (10, 2))}, expected_workers=1, max_per_worker=1)
     optimizer = torch.optim.SGD([("emb", weight)], lr=0.5)
@@ -198,7 +198,7 @@ def test_optimizer_of_sync_replicas_steps_whatever_the_default_device_of_torch()
 
 
 @pytest.mark.parametrize("row", [(), (2,), (0,)], ids=str)
-def test_ids_that_no_tensor_holds_are_an_error_and_the_round_is_kept(make, row):
+def test_id_too_large_for_a_tensor_raises_and_keeps_the_round(make, row):
     acc, group = make.sparse("float32", None), make.group({"emb": gq.SparseSpec("float32", None)})
     high, rows = 2**63 - 1, np.ones((1, *row), np.float32)
     acc.apply_grad([high], rows)
@@ -213,7 +213,7 @@ def test_ids_that_no_tensor_holds_are_an_error_and_the_round_is_kept(make, row):
     assert group.take(1, timeout=0)["emb"].indices.tolist() == [high]
 
 
-def test_a_take_from_what_is_no_accumulator_is_rejected(make):
+def test_take_from_a_non_accumulator_is_rejected(make):
     acc = make.sparse("float32", (10, 2))
     with acc.worker("w") as worker:
         for bad in (None, "acc", worker):
@@ -241,7 +241,7 @@ def test_optimizers_step_as_after_a_backward_pass(make, optimizer):
             each.zero_grad()
         for each in (ours, theirs):
             (each(torch.tensor([3, 7, 3])) ** 2).sum().backward()
-    torch.testing.assert_close(ours.weight, theirs.weight, rtol=1e-6, atol=1e-7)  # SGD adds repeats one by one
+    torch.testing.assert_close(ours.weight, theirs.weight, rtol=1e-6, atol=1e-7)  # SGD adds duplicate ids one by one.
     assert not torch.equal(ours.weight, embedding_with_gradient().weight)
 
 
@@ -263,7 +263,7 @@ def test_results_of_every_form_are_assigned(make, form):
     np.testing.assert_array_equal(weight.grad.to_dense()[[1, 7]], [[1, 1], [2, 2]])
 
 
-def test_results_of_a_group_are_assigned_by_name_and_the_rest_stays():
+def test_group_results_are_assigned_by_name_and_other_grads_are_kept():
     model = torch.nn.ModuleDict({"emb": torch.nn.Embedding(10, 2, sparse=True), "out": torch.nn.Linear(2, 1)})
     parameters = dict(model.named_parameters())
     model["out"].weight.grad = kept = torch.ones(1, 2)
@@ -304,7 +304,7 @@ def gradient(indices=(1, 7), width=2, num_rows=10, dtype=np.float32):
     ],
     ids=range(16),
 )
-def test_a_gradient_that_does_not_fit_is_rejected_and_no_grad_changes(bad, words):
+def test_mismatched_gradient_is_rejected_and_no_grad_changes(bad, words):
     one, two = (embedding_with_gradient().weight for _ in range(2))
     before = one.grad, two.grad
     with pytest.raises(gq.InvalidArgumentError, match=words):
@@ -314,7 +314,7 @@ def test_a_gradient_that_does_not_fit_is_rejected_and_no_grad_changes(bad, words
 
 
 @pytest.mark.skipif(not hasattr(torch.Tensor, "grad_dtype"), reason="this PyTorch has no grad_dtype")
-def test_a_gradient_has_the_dtype_that_its_parameter_says():
+def test_assigned_gradient_must_match_the_parameters_grad_dtype():
     weight = torch.nn.Parameter(torch.zeros(10, 2, dtype=torch.bfloat16))
     weight.grad_dtype = torch.float32
     gqt.assign_grads(weight, gradient())
@@ -326,18 +326,18 @@ def test_a_gradient_has_the_dtype_that_its_parameter_says():
 @pytest.mark.parametrize(
     ("parameters", "gradients"), [({}, {"a": None}), ([], []), ({}, 3), ({"a": 3}, {"a": gradient()})]
 )
-def test_names_that_do_not_fit_are_rejected(parameters, gradients):
+def test_assign_grads_rejects_mismatched_names_and_types(parameters, gradients):
     with pytest.raises(gq.InvalidArgumentError):
         gqt.assign_grads(parameters, gradients)
 
 
-def test_a_sparse_gradient_for_a_dense_accumulator_is_rejected_by_its_own_method(make):
+def test_dense_accumulators_own_apply_grad_rejects_a_sparse_tensor(make):
     dense = make.dense("float32", (10, 2))
     with unchanged(dense), pytest.raises(gq.InvalidArgumentError, match="expected a dense tensor, got one of layout"):
         dense.apply_grad(embedding_with_gradient().weight.grad)
 
 
-def test_worker_of_sync_replicas_takes_parameters():
+def test_sync_replicas_worker_accepts_parameters():
     weight = embedding_with_gradient().weight
     options = {"expected_workers": 1, "max_per_worker": 1}
     group = gq.AccumulatorGroup({"weight": gq.SparseSpec("float32", (10, 2))}, **options)
@@ -350,7 +350,7 @@ def test_worker_of_sync_replicas_takes_parameters():
             assert gqt.apply_grad(worker, given)
 
 
-def test_values_of_a_parameter_are_no_gradient(make):
+def test_accumulator_methods_reject_a_parameter_passed_as_a_gradient(make):
     weight = torch.nn.Parameter(torch.ones(10, 2))
     for apply in (make.dense("float32", (10, 2)).apply_grad, make.sparse("float32").apply_indexed_slices_grad):
         with pytest.raises(gq.InvalidArgumentError, match=r"pass its \.grad"):

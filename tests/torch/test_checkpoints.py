@@ -1,4 +1,4 @@
-"""A training goes on from its checkpoint folder with the same bits, wherever its tables were and are."""
+"""Training resumes bitwise identically from a checkpoint folder, wherever the tables are saved from or loaded to."""
 
 import collections
 import contextlib
@@ -93,7 +93,7 @@ def test_saved_and_resumed_runs_end_like_an_undisturbed_run(make, saved_at, load
 
 @pytest.mark.linux
 @pytest.mark.parametrize("with_optimizer", [True, False])
-def test_model_alone_and_load_tables_open_the_folder(with_optimizer, tmp_path):
+def test_checkpoint_loads_without_an_optimizer_and_with_load_tables(with_optimizer, tmp_path):
     model, optimizer = trained()
     gqt.save_checkpoint(tmp_path, model, [optimizer] * with_optimizer)
     other, other_optimizer = trained(optim.SparseAdam, seed=1)
@@ -137,7 +137,7 @@ def small_training(num_steps):
 
 
 @pytest.mark.linux
-def test_extra_values_come_back_also_from_the_first_folder_of_this_format(tmp_path):
+def test_extra_values_load_from_a_new_and_from_the_golden_checkpoint(tmp_path):
     gqt.save_checkpoint(tmp_path, *small_training(2), extra=[PLAIN, TENSORS])
     for folder in tmp_path, GOLDEN:
         plain, tensors = gqt.load_checkpoint(folder, *(loaded := small_training(0)))
@@ -158,7 +158,7 @@ def test_extra_values_come_back_also_from_the_first_folder_of_this_format(tmp_pa
         ("more", nn.Identity, lambda parameters: ADAGRAD([*parameters][::-1]), "state of the optimizers"),
     ],
 )
-def test_folder_of_another_model_is_rejected_and_changes_nothing(part, make_part, make_optimizer, words, tmp_path):
+def test_checkpoint_of_another_model_is_rejected_and_changes_nothing(part, make_part, make_optimizer, words, tmp_path):
     other = Model(1)
     setattr(other, part, make_part())
     gqt.save_checkpoint(tmp_path, other, make_optimizer(other.parameters()))
@@ -222,7 +222,7 @@ def test_full_disk_or_kill_at_any_file_leaves_the_old_checkpoint(tmp_path, monke
 
 @pytest.fixture(scope="module")
 def large():
-    """A table with 64 MiB of rows, and as much state."""
+    """A table with 64 MiB of rows, and its optimizer with 64 MiB of state."""
     table = gqt.KeyedEmbedding(1024)
     optimizer = optim.Adagrad(table.parameters())
     models.train(lambda ids: table(ids).sum(), optimizer, torch.arange(1 << 14).split(512))
@@ -246,7 +246,7 @@ def test_saving_and_loading_hold_one_file_at_a_time(large, with_optimizer, tmp_p
 
 @pytest.mark.linux
 @pytest.mark.parametrize("part", [0, 1])
-def test_state_dict_without_the_memory_names_save_checkpoint(large, part, monkeypatch):
+def test_state_dict_suggests_save_checkpoint_when_out_of_memory(large, part, monkeypatch):
     def fail(*_):
         raise MemoryError("std::bad_alloc")
 
@@ -260,7 +260,7 @@ def test_state_dict_without_the_memory_names_save_checkpoint(large, part, monkey
 
 
 @pytest.mark.linux
-def test_keyed_table_under_a_limit_of_file_size_names_the_limit():
+def test_keyed_table_error_names_the_file_size_limit():
     with pytest.raises(gq.ResourceExhaustedError, match="ulimit -f unlimited"), limited_file_size(1 << 40):
         gqt.KeyedEmbedding(1)
 
@@ -354,7 +354,7 @@ def with_lookahead(parameters):
 @pytest.mark.linux
 @pytest.mark.parametrize("loaded_at", [0, 7])
 @pytest.mark.parametrize("make", [with_lookahead, Counting, lambda parameters: Lookahead(with_lookahead(parameters))])
-def test_wrappers_and_subclasses_get_all_their_state_back(make, loaded_at, small_pieces, tmp_path):
+def test_optimizer_wrappers_and_subclasses_restore_all_their_state(make, loaded_at, small_pieces, tmp_path):
     gqt.save_checkpoint(tmp_path, *trained(make))
     gqt.load_checkpoint(tmp_path, *(loaded := trained(make, loaded_at, seed=1)))
     models.train(*loaded, BATCHES[5:10])
@@ -407,7 +407,7 @@ def tied_training(num_steps):
     return table, optimizer
 
 
-def test_table_under_adam_loads_and_is_served_also_from_the_first_folder_of_format_3(tmp_path):
+def test_adam_table_loads_and_serves_from_a_new_and_the_golden_format_3_checkpoint(tmp_path):
     gqt.save_checkpoint(tmp_path, *(saved := tied_training(4)), extra=MORE)
     for folder in tmp_path, GOLDEN_SPLIT:
         extra = gqt.load_checkpoint(folder, *(loaded := tied_training(0)))
@@ -418,14 +418,14 @@ def test_table_under_adam_loads_and_is_served_also_from_the_first_folder_of_form
         models.assert_same(gq.load_tables(folder).export("weight"), loaded[0].weight.detach().numpy())
 
 
-def test_extra_takes_pytorchs_version_and_large_values(small_pieces, tmp_path):
+def test_extra_accepts_pytorchs_version_and_large_values(small_pieces, tmp_path):
     gqt.save_checkpoint(tmp_path, nn.ReLU(), extra=[torch.__version__, TENSORS])
     version, tensors = gqt.load_checkpoint(tmp_path, nn.ReLU())
     assert version == str(torch.__version__)
     models.assert_same(tensors, TENSORS)
 
 
-def test_weight_in_extra_does_not_follow_the_resumed_training(small_pieces, tmp_path):
+def test_weight_in_extra_is_not_changed_by_resumed_training(small_pieces, tmp_path):
     table, optimizer = tied_training(1)
     gqt.save_checkpoint(tmp_path, table, extra=table.state_dict())
     best = gqt.load_checkpoint(tmp_path, table)
@@ -433,7 +433,7 @@ def test_weight_in_extra_does_not_follow_the_resumed_training(small_pieces, tmp_
     models.assert_same(best, tied_training(1)[0].state_dict())
 
 
-def test_tensor_that_is_twice_in_extra_loads_as_two(small_pieces, tmp_path):
+def test_tensor_repeated_in_extra_loads_as_separate_copies(small_pieces, tmp_path):
     table, _ = tied_training(0)
     values = [one := torch.ones(100), one, {"view": one.view(100)}, table.weight, table.weight]
     gqt.save_checkpoint(tmp_path, table, extra=values)
@@ -443,7 +443,7 @@ def test_tensor_that_is_twice_in_extra_loads_as_two(small_pieces, tmp_path):
     models.assert_same([extra[1], extra[2]["view"], extra[4]], [one, one, table.weight.detach()])
 
 
-def test_tensor_that_is_in_several_states_loads_as_several(small_pieces, tmp_path):
+def test_tensor_shared_between_states_loads_as_separate_copies(small_pieces, tmp_path):
     def make():
         model = nn.ModuleList([nn.Embedding(50, 2), nn.Embedding(50, 2), Vocabulary(1), Vocabulary(1)])
         return model, torch.optim.SGD(model.parameters(), momentum=0.5)
@@ -494,7 +494,7 @@ def with_schedule(schedule):
 
 
 @pytest.mark.linux
-def test_wrapper_gets_its_range_back(tmp_path, caplog):
+def test_range_in_a_wrappers_state_is_restored(tmp_path, caplog):
     gqt.save_checkpoint(tmp_path, *trained(with_schedule(range(9, 1, -2))))
     model, optimizer = trained(with_schedule(None), 0)
     gqt.load_checkpoint(tmp_path, model, optimizer)
@@ -510,7 +510,7 @@ def test_wrapper_gets_its_range_back(tmp_path, caplog):
         (NotImplementedError("no state"), "no state"),
     ],
 )
-def test_wrapper_whose_state_cannot_be_saved_is_left_out_with_a_warning(schedule, cause, tmp_path, caplog):
+def test_unsavable_wrapper_state_is_skipped_with_a_warning(schedule, cause, tmp_path, caplog):
     gqt.save_checkpoint(tmp_path, *trained(with_schedule(schedule), 2))
     [warning] = caplog.messages
     assert "Scheduled" in warning and cause in warning and "Nothing was saved" not in warning
@@ -521,7 +521,7 @@ def test_wrapper_whose_state_cannot_be_saved_is_left_out_with_a_warning(schedule
 
 
 @pytest.mark.linux
-def test_wrapper_that_has_no_state_dict_before_its_first_step_is_loaded(tmp_path):
+def test_wrapper_without_a_state_dict_before_its_first_step_is_loaded(tmp_path):
     gqt.save_checkpoint(tmp_path, *trained(with_schedule(3)))
     model, optimizer = trained(with_schedule(AttributeError()), 0)
     gqt.load_checkpoint(tmp_path, model, optimizer)
@@ -533,7 +533,7 @@ def refuse(*_):
 
 
 @pytest.mark.filterwarnings("ignore:(?s).*(deprecated|reduce_range)")
-def test_observers_of_quantization_resize_themselves(tmp_path):
+def test_quantization_observers_are_resized_on_load(tmp_path):
     def make():
         model = nn.Sequential(nn.Linear(3, 4))
         model.qconfig = torch.ao.quantization.get_default_qat_qconfig()
@@ -565,7 +565,7 @@ class Vocabulary(nn.Module):
 @pytest.mark.linux
 @pytest.mark.parametrize("make", [optim.SparseAdam, with_lookahead])
 @pytest.mark.parametrize("culprit", ["set_extra_state", "module's hook", "optimizer's hook"])
-def test_load_in_which_the_users_code_raises_changes_nothing(culprit, make, small_pieces, tmp_path):
+def test_load_changes_nothing_if_user_code_raises(culprit, make, small_pieces, tmp_path):
     def with_words(num_steps, seed=0):
         model, optimizer = trained(make, num_steps, seed)
         model.first = Vocabulary(3 + seed)
@@ -628,7 +628,7 @@ def train_in(pool, optimizer, batches):
 
 
 @pytest.mark.linux
-def test_workers_on_one_machine_follow_a_load(tmp_path):
+def test_local_pool_continues_from_a_checkpoint_loaded_in_the_loop(tmp_path):
     model, optimizer = trained()
     with gqt.WorkerPool(model, 0, batches_per_step=1) as pool:
         for step in pool.backward(lambda model, ids: model(ids), BATCHES[5:10] + BATCHES[6:]):
@@ -646,7 +646,7 @@ def on_ray(model, optimizer, num_shards, num_workers=0):
 
 @pytest.mark.ray
 @pytest.mark.parametrize("make", [optim.SparseAdam, pytest.param(ADAGRAD, marks=pytest.mark.soak)])
-def test_one_folder_goes_through_any_number_of_shards_and_back(ray_pool, make, tmp_path):
+def test_checkpoint_moves_between_one_process_and_any_number_of_shards(ray_pool, make, tmp_path):
     gqt.save_checkpoint(tmp_path, *trained(make), extra=5)
     for num_shards, device in (2, "meta"), (1, None):
         model, optimizer = trained(make, 0, seed=1, device=device)
@@ -672,7 +672,7 @@ def test_one_folder_goes_through_any_number_of_shards_and_back(ray_pool, make, t
 
 
 @pytest.mark.ray
-def test_table_on_meta_is_trained_saved_and_resumed_while_the_chiefs_memory_stays_flat(ray_cluster, tmp_path):
+def test_meta_table_trains_saves_and_resumes_without_growing_the_chiefs_memory(ray_cluster, tmp_path):
     batches = torch.arange(1 << 14).split(256)
     table_bytes = 3 * 4 * 1024 << 14
 
@@ -690,7 +690,7 @@ def test_table_on_meta_is_trained_saved_and_resumed_while_the_chiefs_memory_stay
     run(batches[:4], 2)
     Path("/proc/self/clear_refs").write_text("5")  # This resets the peak.
     before = status_bytes("VmHWM")
-    # A worker in this process would add each page of Ray's object store through which its batches have gone.
+    # An in-process worker would add every page of Ray's object store that its batches touched to our peak.
     run(batches[4:-1], 2, num_workers=1)
     assert run(batches[-1:], 1) == 1 << 14
     assert sum(path.stat().st_size for path in tmp_path.iterdir()) > table_bytes

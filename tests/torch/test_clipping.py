@@ -1,4 +1,4 @@
-"""`clip_grad_norm_` does to sparse gradients what PyTorch's does to the same ones when they are dense."""
+"""`clip_grad_norm_` clips sparse gradients as PyTorch's version clips their dense equivalents."""
 
 import math
 
@@ -13,7 +13,7 @@ def with_gradients(sparse):
     torch.manual_seed(0)
     tables = [torch.nn.Embedding(9, 3, sparse=sparse, dtype=torch.float64) for _ in range(5)]
     layer, ids = torch.nn.Linear(3, 1, dtype=torch.float64), torch.tensor([4, 1, 4, 4, 7])
-    rows = tables[0](ids) + tables[1](ids[:1]) * tables[2](ids[:1]) + tables[3](ids[:0]).sum()  # the last is unused
+    rows = tables[0](ids) + tables[1](ids[:1]) * tables[2](ids[:1]) + tables[3](ids[:0]).sum()  # tables[4] is unused.
     layer(rows).square().sum().backward()
     return [*layer.parameters(), *(table.weight for table in tables)]
 
@@ -37,14 +37,14 @@ def test_gradients_that_share_their_values_are_scaled_once():
     assert [weight.grad.values().item() for weight in weights] == pytest.approx([1.5] * 4)
 
 
-def test_one_tensor_and_no_gradient():
+def test_clipping_accepts_a_single_tensor_and_a_parameter_without_a_gradient():
     table = with_gradients(True)[2]
     gq.torch.clip_grad_norm_(table, 0.5)
     assert table.grad.values().norm().item() == pytest.approx(0.5, rel=1e-5)
     assert gq.torch.clip_grad_norm_([torch.nn.Parameter(torch.ones(1))], 1) == 0
 
 
-def test_errors_change_nothing():
+def test_errors_leave_the_gradients_unchanged():
     parameters = with_gradients(True)
     parameters[2].grad._values()[0, 0] = math.inf
     before = [one.grad.clone() for one in parameters[:-1]]

@@ -31,7 +31,7 @@ with pytest.raises(ImportError, match="keyed tables.*DisableTorchFunctionSubclas
 
 
 @pytest.mark.linux
-def test_optimizers_work_without_the_private_names_and_other_features_name_what_is_missing():
+def test_missing_private_names_leave_optimizers_working_and_are_named_in_errors():
     done = subprocess.run([sys.executable, "-c", WITHOUT_NAMES], capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr
 
@@ -74,7 +74,7 @@ def test_new_options_of_the_backward_pass_reach_pytorch():
 
 
 @pytest.mark.parametrize("old", [name for name in MOVED if name.startswith("torch.")])
-def test_module_that_has_moved_imports_by_its_old_path(old):
+def test_moved_module_imports_by_its_old_path(old):
     alias, successor = (importlib.import_module(f"gradquorum.{name}") for name in (old, MOVED[old][-1]))
     assert all(getattr(alias, name) is thing for name, thing in vars(successor).items() if not name.startswith("__"))
 

@@ -1,4 +1,4 @@
-"""The example and the code of docs/ddp.md do what that page says."""
+"""The DDP example and the code in docs/ddp.md behave as that page describes."""
 
 import re
 from pathlib import Path
@@ -27,7 +27,7 @@ dist.destroy_process_group()
 
 @pytest.mark.skipif(not WORDNET.exists(), reason="needs wordnet-base")
 @pytest.mark.parametrize(("num_steps", "least"), [(10, 45), pytest.param(400, 75, marks=pytest.mark.soak)])
-def test_example_gives_the_same_result_with_fewer_bytes_under_the_command(num_steps, least):
+def test_example_gives_the_same_result_with_fewer_bytes_under_gradquorum_run(num_steps, least):
     example = ROOT / "examples" / "ddp_wordnet.py"
     assert "gradquorum" not in example.read_text()
     plain, ours = (finish(*start, example, f"--steps={num_steps}", f"--data={WORDNET}") for start in (PYTHON, RUN))
@@ -41,7 +41,7 @@ def test_example_gives_the_same_result_with_fewer_bytes_under_the_command(num_st
         assert line in (ROOT / "docs" / "ddp.md").read_text(encoding="utf-8")
 
 
-def test_changed_import_gives_an_exchange_and_sparse_updates():
+def test_documented_import_change_enables_row_exchange_and_sparse_updates():
     lines = [line[1:] for line in block("ddp-import").splitlines() if not line.startswith("-")]
     done = finish(*PYTHON, "-c", ONE_RANK.format(block="\n".join(lines)), variables={"GLOO_SOCKET_IFNAME": "lo"})
     assert (done.returncode, done.stdout) == (0, "5 4\n"), done.stderr

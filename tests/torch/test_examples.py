@@ -1,4 +1,4 @@
-"""The examples and the page run, and do what they say; the adapters load when they are named, and only then."""
+"""The examples and the manual's snippets work as described, and the adapters are imported lazily."""
 
 import functools
 import os
@@ -51,7 +51,7 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 """
 
 
-def test_torch_sparsify_steps_the_touched_rows_and_ends_as_pytorch_does():
+def test_torch_sparsify_uses_sparse_updates_and_matches_pytorch():
     pytest.importorskip("torch")
     output = output_of(run(ROOT / "examples" / "torch_sparsify.py", 10, OMP_NUM_THREADS="1"))
     assert output.count("9 sparse updates") == 2
@@ -64,7 +64,7 @@ def test_torch_recommender_learns(tmp_path):
     pytest.importorskip("torch")
     lines = output_of(run(ROOT / "examples" / "torch_recommender.py", tmp_path / "whole")).splitlines()
     assert len(lines) == 6
-    assert float(lines[-1].rpartition("validation ")[2]) < 0.2  # it is 2 before training
+    assert float(lines[-1].rpartition("validation ")[2]) < 0.2  # The loss is 2 before training.
 
 
 @pytest.mark.soak_only
@@ -82,7 +82,7 @@ def test_torch_recommender_ends_with_bitwise_identical_results_after_a_kill(tmp_
 
 @pytest.mark.timeout(300)
 @pytest.mark.linux
-def test_matrix_factorization_of_the_page_on_training(tmp_path):
+def test_documented_matrix_factorization_learns(tmp_path):
     pytest.importorskip("torch")
     code = block("backups-torch")
     code += "    guess = (model.user.weight @ model.item.weight.T).detach().numpy()\n"
@@ -91,12 +91,12 @@ def test_matrix_factorization_of_the_page_on_training(tmp_path):
     program.write_text("import numpy as np\n" + code)
     rounds, error = output_of(run(program)).splitlines()
     assert rounds == "200 rounds"
-    assert float(error) < 0.5  # it begins above 5
+    assert float(error) < 0.5  # The error starts above 5.
 
 
 @pytest.mark.timeout(300)
 @pytest.mark.linux
-def test_saving_and_resuming_of_the_page_on_training(tmp_path):
+def test_documented_save_and_resume_continues_from_the_saved_step(tmp_path):
     pytest.importorskip("torch")
     code, save, load = block("backups-torch"), block("backups-save"), block("backups-load")
     training = '            print(sync.run(200, timeout=60), "rounds")\n'
@@ -114,7 +114,7 @@ def test_saving_and_resuming_of_the_page_on_training(tmp_path):
     assert (last.split()[0], end.split()[0]) == ("100", "200")
 
 
-def test_models_of_threads_of_the_page_on_training():
+def test_documented_thread_model_shares_weights_but_not_gradients():
     torch = pytest.importorskip("torch")
     code = block("backups-threads")
     names = {"Model": lambda: torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 1))}
@@ -122,14 +122,14 @@ def test_models_of_threads_of_the_page_on_training():
     exec(code, names)
     loss = names["own"](torch.ones(1, 2)).sum()
     with torch.no_grad():
-        model[1].weight.fill_(3)  # the chief updates it before the worker goes back
+        model[1].weight.fill_(3)  # The chief updates the weight before the worker's backward pass.
     loss.backward()
     assert names["own"][1].weight.tolist() == [[3, 3]]
     assert names["own"][1].weight.grad is not None
     assert model[1].weight.grad is None
 
 
-def test_update_with_clipping_and_a_scheduler_of_the_page_on_training():
+def test_documented_update_clips_gradients_and_steps_the_scheduler():
     torch = pytest.importorskip("torch")
     code = block("backups-update")
     params = torch.nn.ParameterDict({"bias": torch.ones(1), "emb": torch.ones(3, 1)})
@@ -138,7 +138,7 @@ def test_update_with_clipping_and_a_scheduler_of_the_page_on_training():
     names = {"gq": gq, "model": params, "optimizer": optimizer, "scheduler": scheduler}
     exec(code, names)
     group = gq.AccumulatorGroup({"emb": gq.SparseSpec("float32", (3, 1)), "bias": gq.DenseSpec("float32", (1,))})
-    group.apply({"emb": ([1], [[4.0]]), "bias": [3.0]})  # of norm 5
+    group.apply({"emb": ([1], [[4.0]]), "bias": [3.0]})  # The total norm is 5.
     names["update"](group.take(1))
     assert torch.cat([params["emb"].ravel(), params["bias"]]).tolist() == pytest.approx([1, 0.6, 1, 0.7])
     assert scheduler.get_last_lr() == [0.25]
@@ -147,15 +147,15 @@ def test_update_with_clipping_and_a_scheduler_of_the_page_on_training():
 
 @pytest.mark.timeout(300)
 @pytest.mark.linux
-def test_torch_dlrm():
+def test_torch_dlrm_learns():
     pytest.importorskip("torch")
     output = output_of(run(ROOT / "examples" / "torch_dlrm.py", OMP_NUM_THREADS="1"))
-    assert float(output.removeprefix("accuracy ")) > 0.85  # the dense features alone give 0.62
+    assert float(output.removeprefix("accuracy ")) > 0.85  # The dense features alone give 0.62.
 
 
 @pytest.mark.linux
 @pytest.mark.soak_only
-def test_torch_dlrm_with_the_checkpoint_that_the_page_advises_resumes_after_a_kill(tmp_path):
+def test_torch_dlrm_resumes_after_a_kill_with_the_documented_checkpoint(tmp_path):
     pytest.importorskip("torch")
     page = (ROOT / "docs" / "pytorch-and-jax.md").read_text(encoding="utf-8")
     advice = re.search(r"`(checkpoint=[^`]+)`", page)[1]
@@ -165,10 +165,10 @@ def test_torch_dlrm_with_the_checkpoint_that_the_page_advises_resumes_after_a_ki
 
 
 @pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled")
-def test_torch_dlrm_is_a_program_for_one_process_with_the_changes_on_the_page(capsys, request):
+def test_torch_dlrm_trains_in_one_process_with_the_documented_diff_reverted(capsys, request):
     torch = pytest.importorskip("torch")
     request.addfinalizer(functools.partial(torch.set_num_threads, torch.get_num_threads()))
-    torch.set_num_threads(1)  # beside other tests, more threads wait for each other
+    torch.set_num_threads(1)  # With other tests running, more threads would only wait for each other.
     ported = (ROOT / "examples" / "torch_dlrm.py").read_text(encoding="utf-8")
     original = ported
     for hunk in block("dlrm").split(" ...\n"):
@@ -176,7 +176,7 @@ def test_torch_dlrm_is_a_program_for_one_process_with_the_changes_on_the_page(ca
         assert original.count("".join(new)) == 1
         original = original.replace("".join(new), "".join(old))
     head, start, loop = original.partition("def train(")
-    original = head + start + re.sub(r"(?m)^ {9,}", 8 * " ", loop)  # its body is in no `with` block now
+    original = head + start + re.sub(r"(?m)^ {9,}", 8 * " ", loop)  # Dedent the body, which has no `with` now.
     assert "gq" not in original
     exec(original, {"__name__": "__main__"})
     assert float(capsys.readouterr().out.removeprefix("accuracy ")) > 0.8
@@ -192,14 +192,14 @@ def test_jax_word_vectors_learns_and_compiles_once_in_each_worker(tmp_path):
     assert traces in (["traced\n"], ["traced\n"] * 2)
     found = re.fullmatch(r"100 steps; the nearest word is of the same topic for (\d+)% of the words\n", output)
     assert found
-    assert int(found[1]) > 80  # one in five by chance
+    assert int(found[1]) > 80  # Chance level is 20 %.
 
 
 LOADED = "import sys; print(sorted({{'torch', 'jax', 'tensorflow'}} & {{name.split('.')[0] for name in sys.modules}}))"
 
 
 @pytest.mark.parametrize("name", ["torch", "jax"])
-def test_an_adapter_is_loaded_when_it_is_named(name):
+def test_adapter_is_imported_on_first_access(name):
     pytest.importorskip(name)
     code = f"import gradquorum as gq; gq.{name}.apply_grad; {LOADED.format()}"
     assert output_of(run("-c", code)) == f"['{name}']\n"

@@ -1,4 +1,4 @@
-"""A frozen model gives what the model gives in `eval()`, in PyTorch and in all that it is exported to."""
+"""A frozen model matches the original in `eval()` mode, both in PyTorch and in every export format."""
 
 import copy
 import itertools
@@ -19,11 +19,11 @@ pytestmark = exporting.QUIET
 
 IDS = models.IDS
 PADDING = 2**62 + 1
-"""As a float it would equal its neighbours."""
+"""An id that would equal its neighbors if it were converted to a float."""
 
 
 class Tables(nn.Module):
-    """Has each kind of lookup. A third of the ids are unknown, and the padding has a row."""
+    """A model with every kind of lookup. A third of the ids are unknown, and the padding id has a row."""
 
     def __init__(self):
         super().__init__()
@@ -48,7 +48,7 @@ class Tables(nn.Module):
 EXAMPLE = IDS[:6].view(3, 2), torch.tensor([0, 1, 2, 4, 6])
 INPUTS = [
     (IDS.view(4, 5), torch.tensor([0, 0, 3, 6, 7, 7, 20, 20])),
-    # With include_last_offset, torch.export demands two bags, also of PyTorch's own EmbeddingBag.
+    # With include_last_offset, torch.export requires two bags, even for PyTorch's own EmbeddingBag.
     (torch.tensor([[PADDING]]), torch.tensor([0, 1, 1])),
     (IDS.flip(0).view(20, 1), torch.arange(21)),
 ]
@@ -56,7 +56,7 @@ INPUTS = [
 
 @pytest.mark.linux
 @pytest.mark.parametrize("way", exporting.WAYS)
-def test_frozen_model_gives_what_eval_gives_for_other_ids_and_sizes(way, tmp_path):
+def test_frozen_model_matches_eval_mode_for_other_ids_and_sizes(way, tmp_path):
     model = Tables()
     served = exporting.WAYS[way](gqt.freeze(model), EXAMPLE, tmp_path / "model")
     assert model.training
@@ -65,7 +65,7 @@ def test_frozen_model_gives_what_eval_gives_for_other_ids_and_sizes(way, tmp_pat
 
 
 @pytest.mark.linux
-def test_what_pytorch_has_written_runs_without_gradquorum(tmp_path):
+def test_traced_and_exported_models_run_without_gradquorum(tmp_path):
     model = Tables().eval()
     torchscript.trace(gqt.freeze(model), EXAMPLE).save(tmp_path / "traced.pt")
     torch.export.save(exporting.program_of(gqt.freeze(model), EXAMPLE), tmp_path / "exported.pt2")
@@ -81,7 +81,7 @@ def test_what_pytorch_has_written_runs_without_gradquorum(tmp_path):
 
 
 @pytest.mark.linux
-def test_recorded_search_finds_each_id_in_tables_of_any_size():
+def test_traced_lookup_finds_every_id_in_tables_of_any_size():
     table = gqt.KeyedEmbedding(1).eval()
     for number, id_ in enumerate(IDS, 1):
         table.assign(id_, [float(number)])
@@ -89,7 +89,7 @@ def test_recorded_search_finds_each_id_in_tables_of_any_size():
 
 
 @pytest.mark.linux
-def test_frozen_table_takes_the_ids_that_a_keyed_one_takes():
+def test_frozen_table_accepts_the_same_ids_as_a_keyed_table():
     model = Tables().eval().double()
     frozen = gqt.freeze(model)
     ids = IDS.view(5, 4)
@@ -108,7 +108,7 @@ def test_frozen_table_takes_the_ids_that_a_keyed_one_takes():
 
 
 @pytest.mark.linux
-def test_copy_is_plain_and_keeps_hooks_and_ties_but_does_not_follow_the_model():
+def test_frozen_copy_is_plain_and_independent_and_keeps_hooks_and_ties():
     model = Tables().eval()
     model.fixed = gqt.sparsify(nn.Embedding(1 << 15, 1), min_numel=1)
     model.bag = gqt.fuse(nn.EmbeddingBag(2, 1, sparse=True))
@@ -173,7 +173,7 @@ def test_frozen_table_exports_its_rows():
 @pytest.mark.parametrize(
     ("method", "arguments", "rows"), [("remove", [[1]], [[20]]), ("assign", [[1], [[5.0]]], [[5], [20]])]
 )
-def test_change_to_all_keyed_modules_skips_a_frozen_one_with_one_warning(kind, method, arguments, rows, caplog):
+def test_assign_and_remove_skip_a_frozen_module_with_one_warning(kind, method, arguments, rows, caplog):
     student = kind.from_pretrained([1, 2], [[10.0], [20.0]])
     model = nn.ModuleDict({"teacher": gqt.freeze(student), "student": student})
     for module in 2 * list(model.modules()):
@@ -185,14 +185,14 @@ def test_change_to_all_keyed_modules_skips_a_frozen_one_with_one_warning(kind, m
     assert warning.startswith(method) and "freeze it again" in warning
 
 
-def test_frozen_table_that_0_4_0_has_pickled_exports_its_rows():
+def test_frozen_table_pickled_by_0_4_0_exports_its_rows():
     user, _ = torch.load(Path(__file__).with_name("frozen-0.4.0.pt"), weights_only=False)
     exported = user.export_rows()
     assert (exported.ids.tolist(), exported.rows.tolist()) == ([1, 2], [[10], [20]])
 
 
 @pytest.mark.linux
-def test_frozen_model_that_0_4_0_has_pickled_gives_the_same_and_has_the_same_state_dict():
+def test_frozen_model_pickled_by_0_4_0_has_compatible_outputs_and_state_dict():
     old = torch.load(Path(__file__).with_name("frozen-0.4.0.pt"), weights_only=False)
     new = gqt.freeze(
         nn.ModuleList(kind.from_pretrained([8, 9], [[0], [0]]) for kind in (gqt.KeyedEmbedding, gqt.KeyedEmbeddingBag))
@@ -203,7 +203,7 @@ def test_frozen_model_that_0_4_0_has_pickled_gives_the_same_and_has_the_same_sta
 
 
 @pytest.mark.linux
-def test_what_would_be_frozen_wrongly_is_rejected():
+def test_freeze_rejects_unsupported_models():
     group, params = gqt.make_parameters(model := Tables(), gq.optim.SGD())
     cases = {
         "ParameterList.0": nn.ParameterList([model.user.weight]),
@@ -219,7 +219,7 @@ def test_what_would_be_frozen_wrongly_is_rejected():
 
 @pytest.mark.linux
 @pytest.mark.parametrize("way", ["export", "onnx", "traced onnx"])
-def test_exporting_a_keyed_table_names_freeze(way, tmp_path):
+def test_exporting_a_keyed_table_raises_and_suggests_freeze(way, tmp_path):
     table = gqt.KeyedEmbedding(1).eval()
     table.assign([1, 2], [[10.0], [20.0]])
     with pytest.raises(Exception, match=r"(?s)keyed table.*gq\.torch\.freeze"):
@@ -229,7 +229,7 @@ def test_exporting_a_keyed_table_names_freeze(way, tmp_path):
 
 @pytest.mark.linux
 @pytest.mark.filterwarnings("ignore:no signature found")
-def test_trace_reads_the_live_table_for_other_ids_and_is_not_saved(tmp_path):
+def test_trace_reads_the_live_table_and_cannot_be_saved(tmp_path):
     model = Tables().eval()
     traced = torchscript.trace(model, EXAMPLE)
     model.empty.assign(IDS, torch.randn(20, 3))
@@ -242,7 +242,7 @@ def test_trace_reads_the_live_table_for_other_ids_and_is_not_saved(tmp_path):
 
 
 @pytest.mark.linux
-def test_trace_follows_contains_and_rejects_ids_that_it_cannot_follow():
+def test_trace_supports_contains_and_rejects_non_tensor_ids():
     model = Branching().eval()
     assert torchscript.trace(model, torch.tensor([1, 1]))(torch.tensor([7, 2]))[0].tolist() == [[2], [40]]
     with pytest.raises(gq.InvalidArgumentError, match="ids as a tensor"):

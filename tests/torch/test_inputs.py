@@ -1,4 +1,4 @@
-"""Tensors of PyTorch wherever arrays go: what is accepted, without a copy too many, and what is refused."""
+"""PyTorch tensors as accumulator inputs: which are accepted without needless copies, and which are rejected."""
 
 import numpy as np
 import pytest
@@ -52,7 +52,7 @@ def test_sparse_coo_gradient_without_rows_counts(make):
     assert taken(acc).values.shape == (0, 2)
 
 
-def test_sparse_coo_gradient_whose_ids_or_values_are_views_is_right(make):
+def test_sparse_coo_gradient_with_views_as_ids_or_values_is_read_correctly(make):
     views = {
         "strided ids": (torch.tensor([[7, 0, 1, 0, 7, 0]])[:, ::2], rows()),
         "transposed ids": (torch.tensor([[7], [1], [7]]).T, rows()),
@@ -78,7 +78,7 @@ def test_sparse_coo_gradient_of_scalar_rows_is_accepted(make):
     np.testing.assert_array_equal(taken(acc).values, [1, 2])
 
 
-def test_sparse_coo_gradient_in_parts_and_in_a_group(make):
+def test_sparse_coo_gradient_is_accepted_in_a_list_and_in_a_group(make):
     gradient = torch.sparse_coo_tensor(IDS[None], rows(), (10, 2))
     acc = make.sparse("float32", (10, 2))
     assert acc.apply_indexed_slices_grad([gradient, gradient]).num_accumulated == 1
@@ -91,7 +91,7 @@ def test_sparse_coo_gradient_in_parts_and_in_a_group(make):
 
 
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16", "float32", "float64", "complex64", "complex128"])
-def test_every_dtype_crosses(make, dtype):
+def test_every_dtype_is_accepted_and_preserved(make, dtype):
     acc = make.sparse(getattr(torch, dtype), (10, 2))
     assert acc.apply_grad(IDS, rows(dtype))
     result = taken(acc)
@@ -117,7 +117,7 @@ def _inference():
 
 @pytest.mark.parametrize("copy", [True, False])
 @pytest.mark.parametrize("view", VIEWS)
-def test_every_view_is_right(make, view, copy):
+def test_every_view_is_read_correctly(make, view, copy):
     values = VIEWS[view]()
     expected = values.detach().resolve_neg().numpy().copy()
     acc = make.sparse("float32", (10, 2))
@@ -126,7 +126,7 @@ def test_every_view_is_right(make, view, copy):
 
 
 @pytest.mark.parametrize("view", ["transposed", "strided", "expanded", "requires_grad"])
-def test_every_view_of_bfloat16_is_right(make, view):
+def test_every_bfloat16_view_is_read_correctly(make, view):
     values = VIEWS[view]()
     strided = torch.empty_strided(values.shape, values.stride() if view != "expanded" else (2, 1), dtype=torch.bfloat16)
     strided.copy_(values.detach())
@@ -137,7 +137,7 @@ def test_every_view_of_bfloat16_is_right(make, view):
     np.testing.assert_array_equal(taken(acc).values.astype(np.float32), values.detach().numpy())
 
 
-def test_conjugate_view_is_right(make):
+def test_conjugate_view_is_read_correctly(make):
     values = torch.complex(rows(), rows()).conj()
     assert values.is_conj()
     acc = make.sparse("complex64", (10, 2))
@@ -152,7 +152,7 @@ def test_ids_of_every_integer_dtype_are_accepted(make, dtype):
     np.testing.assert_array_equal(taken(acc).indices, MERGED)
 
 
-def test_what_is_written_to_a_tensor_later_changes_nothing(make):
+def test_writing_to_a_tensor_after_apply_does_not_change_the_result(make):
     acc, values, ids = make.sparse("float32", (10, 2)), rows(), torch.tensor([1, 3, 7])
     assert acc.apply_grad(ids, values)
     values.zero_()
@@ -161,7 +161,7 @@ def test_what_is_written_to_a_tensor_later_changes_nothing(make):
 
 
 class Elsewhere(torch.Tensor):
-    """A tensor that says it lies on another device, and counts how often it is copied to this one."""
+    """A tensor that claims to be on another device, and counts its copies to the CPU."""
 
     is_cpu = False
     copies = 0
@@ -175,12 +175,12 @@ class Elsewhere(torch.Tensor):
 
 
 @only_local("whether an array is lent shows only there")
-def test_a_tensor_of_another_device_is_copied_once(make):
+def test_tensor_on_another_device_is_copied_once(make):
     acc = make.sparse("float32", (10, 2))
     Elsewhere.copies = 0
     receipt = acc.apply_grad(torch.tensor([1, 3, 7]), rows().as_subclass(Elsewhere), copy=False)
     assert Elsewhere.copies == 1
-    assert not receipt.lent  # what is kept is our copy, not copied again
+    assert not receipt.lent  # The accumulator keeps the CPU copy, and does not copy it again.
     np.testing.assert_array_equal(taken(acc).values, rows().numpy())
 
 
@@ -195,7 +195,7 @@ SPARSE = {
 
 @pytest.mark.filterwarnings("ignore:Sparse .* tensor support is in beta state")
 @pytest.mark.parametrize("form", SPARSE)
-def test_a_gradient_of_another_layout_is_rejected_and_says_what_to_write(make, form):
+def test_unsupported_layout_is_rejected_with_a_helpful_message(make, form):
     build, words = SPARSE[form]
     acc = make.sparse("float32", (10, 2))
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=words):
@@ -208,7 +208,7 @@ def freed(tensor):
 
 
 class Opaque(torch.Tensor):
-    """A tensor without any operation."""
+    """A tensor that supports no operations."""
 
     @classmethod
     def __torch_function__(cls, function, types, args=(), kwargs=None):
@@ -258,7 +258,7 @@ def test_a_sparse_gradient_whose_memory_was_freed_is_rejected(make, part):
 
 
 @pytest.mark.parametrize("ids", [[3.0], [True], [1 + 0j]], ids=str)
-def test_ids_that_are_no_integers_are_rejected(make, ids):
+def test_non_integer_ids_are_rejected(make, ids):
     acc = make.sparse("float32", (10, 2))
     with unchanged(acc), pytest.raises(gq.InvalidDTypeError, match="indices"):
         acc.apply_grad(torch.tensor(ids), rows()[:1])
@@ -272,7 +272,7 @@ def test_ids_out_of_range_in_an_unchecked_coo_tensor_are_rejected(make, ids, wor
         acc.apply_indexed_slices_grad(gradient)
 
 
-def test_a_gradient_that_lies_about_being_coalesced_is_right_anyway(make):
+def test_gradient_wrongly_marked_as_coalesced_is_summed_correctly(make):
     acc = make.sparse("float32", (10, 2))
     lying = torch.sparse_coo_tensor(IDS[None], rows(), (10, 2), check_invariants=False, is_coalesced=True)
     assert acc.apply_indexed_slices_grad(lying, copy=False)
@@ -285,7 +285,7 @@ def test_a_gradient_of_a_table_of_another_size_is_rejected(make):
         acc.apply_indexed_slices_grad(torch.sparse_coo_tensor(IDS[None], rows(), (12, 2)))
 
 
-def test_sparse_coo_gradient_for_a_dense_member_expect_how_to_declare_it(make):
+def test_sparse_gradient_for_a_dense_member_raises_and_suggests_a_sparse_spec(make):
     group = make.group({"emb": gq.DenseSpec("float32", (10, 2))})
     gradient = torch.sparse_coo_tensor(IDS[None], rows(), (10, 2), check_invariants=True)
     words = (

@@ -1,4 +1,4 @@
-"""Sparse tensors read where they lie: oddly strided, of another dtype; and tensors of every known shape out."""
+"""Memory of sparse tensors: inputs with unusual strides or dtypes, and the ownership and shapes of results."""
 
 import gc
 import weakref
@@ -40,7 +40,7 @@ ODD = {
 
 
 @pytest.mark.parametrize("odd", ODD)
-def test_values_that_do_not_lie_one_after_the_other_are_right(make, odd):
+def test_noncontiguous_values_are_read_correctly(make, odd):
     values = ODD[odd](torch.arange(6.0).reshape(3, 2))
     acc = make.sparse("float32", (10, 2))
     gradient = torch.sparse_coo_tensor(torch.tensor([[7, 1, 3]]), values, (10, 2), check_invariants=False)
@@ -48,7 +48,7 @@ def test_values_that_do_not_lie_one_after_the_other_are_right(make, odd):
     np.testing.assert_array_equal(gqt.take_grad(acc, 1, timeout=0).values(), values[[1, 2, 0]])
 
 
-def test_a_gradient_of_another_dtype_or_size_is_rejected_with_what_to_write(make):
+def test_wrong_dtype_or_out_of_range_id_is_rejected_with_a_helpful_message(make):
     acc = make.sparse("float32", (10, 2))
     weight = torch.nn.Parameter(torch.zeros(10, 2, dtype=torch.float64))
     weight.grad = torch.sparse_coo_tensor([[1]], torch.ones(1, 2, dtype=torch.float64), (10, 2))
@@ -62,7 +62,7 @@ def test_a_gradient_of_another_dtype_or_size_is_rejected_with_what_to_write(make
 
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16", "float32", "float64", "complex64", "complex128", "int64"])
 @pytest.mark.parametrize("row", [(), (2,), (2, 1, 3), (0,), (1,) * 12], ids=str)
-def test_a_tensor_that_is_taken_outlives_all_else_and_is_the_owners(make, dtype, row):
+def test_taken_tensor_is_writable_and_outlives_the_accumulator(make, dtype, row):
     acc = make.sparse(dtype, (10, *row), reduction_type="SUM")
     rows = torch.ones(2, *row).to(getattr(torch, dtype))
     acc.apply_grad(torch.tensor([7, 1]), rows)
@@ -77,7 +77,7 @@ def test_a_tensor_that_is_taken_outlives_all_else_and_is_the_owners(make, dtype,
     assert torch.equal(values, rows * 3)
 
 
-def test_a_round_without_rows_comes_out_as_a_tensor_without_rows(make):
+def test_round_without_rows_gives_an_empty_tensor(make):
     acc = make.sparse("float32", (10, 2))
     acc.apply_grad(np.empty(0, np.int64), np.empty((0, 2), np.float32))
     grad = gqt.take_grad(acc, 1, timeout=0)
@@ -86,7 +86,7 @@ def test_a_round_without_rows_comes_out_as_a_tensor_without_rows(make):
     assert grad.values().shape == (0, 2)
 
 
-def test_a_table_with_too_many_elements_for_a_tensor_is_an_error_and_the_round_is_kept(make):
+def test_table_too_large_for_a_tensor_raises_and_keeps_the_round(make):
     acc = make.sparse("float32", (2**62, 4))
     acc.apply_grad([2**61], np.ones((1, 4), np.float32))
     with pytest.raises(gq.InvalidArgumentError, match="exceeds a tensor's limit"):
@@ -95,7 +95,7 @@ def test_a_table_with_too_many_elements_for_a_tensor_is_an_error_and_the_round_i
 
 
 @pytest.mark.parametrize("timeout", [False, "", "1", -1, float("nan")])
-def test_a_take_with_a_timeout_that_cannot_be_is_rejected(make, timeout):
+def test_take_rejects_an_invalid_timeout(make, timeout):
     acc = make.sparse("float32", (10, 2))
     gqt.apply_grad(acc, torch.sparse_coo_tensor([[7, 1]], torch.ones(2, 2), (10, 2)))
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="timeout"):
@@ -103,7 +103,7 @@ def test_a_take_with_a_timeout_that_cannot_be_is_rejected(make, timeout):
 
 
 @pytest.mark.parametrize("shape", [None, (None, 2), (10, None), (10, 2), (10,), (None,)])
-def test_gradients_come_out_whatever_the_shape_says(make, shape):
+def test_take_gives_the_right_shape_for_any_declared_shape(make, shape):
     acc = make.sparse("float32", shape)
     gqt.apply_grad(acc, torch.sparse_coo_tensor([[7, 1]], torch.ones(2, 2), (10, 2)))
     grad = gqt.take_grad(acc, 1, timeout=0)

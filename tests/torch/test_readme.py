@@ -1,4 +1,4 @@
-"""The change that the README shows does what it says, also under a pool."""
+"""The code change that the README shows works as described, also in a pool."""
 
 import pytest
 
@@ -46,16 +46,16 @@ def trained(optimizer_code, loop_code, batch_size):
     return names
 
 
-def test_import_and_sparsify_give_the_same_model_without_stepping_every_row():
+def test_readme_change_gives_the_same_model_with_deferred_updates():
     their_optimizer, our_optimizer = sides_of(block("readme-import"))
-    ours = trained(our_optimizer, LOOP, 16)  # Updates stay deferred only while its optimizer lives.
+    ours = trained(our_optimizer, LOOP, 16)  # Updates stay deferred only while the optimizer is alive.
     before, after = trained(their_optimizer, LOOP, 16)["model"], ours["model"]
     assert is_deferring(after.user.weight) and is_deferring(after.item.weight)
     torch.testing.assert_close(after.state_dict(), before.state_dict())
 
 
 @pytest.mark.linux
-def test_import_and_pool_train_as_the_program_before_them():
+def test_readme_change_gives_the_same_model_in_a_pool():
     their_optimizer, our_optimizer = sides_of(block("readme-import"))
     before, after = trained(their_optimizer, LOOP, 16), trained(our_optimizer, POOL, 8)
     assert (type(before["optimizer"]), type(after["optimizer"])) == (torch.optim.AdamW, gq.torch.optim.AdamW)

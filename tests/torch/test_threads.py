@@ -1,4 +1,4 @@
-"""Our kernels run on PyTorch's threads while those spin, and a fork hangs neither us nor PyTorch."""
+"""Our kernels run on PyTorch's threads while those busy-wait, and a fork hangs neither our kernels nor PyTorch."""
 
 import os
 import subprocess
@@ -70,7 +70,7 @@ in_child(theirs, ours)
 
 @pytest.mark.linux
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_threads(name):
+def test_kernels_share_pytorchs_threads_safely(name):
     environment = {key: value for key, value in os.environ.items() if "OMP_" not in key}
     command = [sys.executable, "-W", "ignore", "-c", PRELUDE + PROGRAMS[name]]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=100, check=False)

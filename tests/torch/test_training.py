@@ -1,4 +1,4 @@
-"""Merged gradients in PyTorch's optimizers: the parameters are those of plain training, to the bit."""
+"""Training with merged gradients and PyTorch's optimizers is bitwise identical to plain training."""
 
 import copy
 import multiprocessing.reduction
@@ -13,7 +13,7 @@ torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
 pytestmark = [
     pytest.mark.frameworks,
-    pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),  # optimizers make tensors
+    pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),  # The optimizers trigger it.
 ]
 
 
@@ -92,14 +92,14 @@ def test_fused_optimizer_trains_parameters_of_any_strides(train):
     assert_same_training(net, lambda net: net(images).square().sum().backward(), train, fused=True)
 
 
-def test_frozen_parameters_stay_as_they_are():
+def test_frozen_parameters_are_not_updated():
     net = torch.nn.Linear(2, 2)
     net.bias.requires_grad_(False)
     assert_same_training(net, lambda net: net(torch.ones(1, 2)).sum().backward(), with_sync_replicas)
 
 
 @pytest.mark.parametrize("train", [in_micro_batches, over_an_accumulator, with_torch_takes, with_sync_replicas])
-def test_parameters_that_all_workers_left_out_are_not_stepped(train):
+def test_parameters_unused_by_all_workers_are_not_updated(train):
     net = torch.nn.ModuleDict({"used": torch.nn.Linear(2, 2), "unused": torch.nn.Linear(2, 2)})
     assert_same_training(net, lambda net: net["used"](torch.ones(1, 2)).sum().backward(), train)
 
@@ -120,11 +120,11 @@ def use(net, ids):
     net(torch.tensor(ids, dtype=torch.int64)).square().sum().backward()
 
 
-def test_frozen_parameter_gets_no_gradient_though_workers_continue_sending_some():
+def test_assign_grads_skips_a_frozen_parameter_but_not_a_plain_tensor():
     weight = torch.nn.Parameter(torch.ones(3), requires_grad=False)
     gqt.assign_grads(weight, np.ones(3, np.float32))
     assert weight.grad is None
-    table = torch.ones(3)  # no module's: whoever assigns it a gradient wants it
+    table = torch.ones(3)  # This is not a Parameter, so it does not count as frozen.
     gqt.assign_grads(table, np.ones(3, np.float32))
     assert table.grad.tolist() == [1, 1, 1]
 
@@ -136,7 +136,7 @@ def test_optimizer_that_needs_a_closure_is_rejected_before_a_round_is_taken():
         gq.SyncReplicas(acc, 1, num_workers=1, update=torch.optim.LBFGS([weight]))
 
 
-def test_optimizer_whose_step_takes_more_options_is_let_in():
+def test_optimizer_with_extra_step_options_is_accepted():
     class Optimizer(torch.optim.SGD):
         def step(self, closure=None, **options):
             return super().step(closure)
@@ -147,7 +147,7 @@ def test_optimizer_whose_step_takes_more_options_is_let_in():
 
 
 @pytest.mark.parametrize("set_to_none", [True, False])
-def test_mean_counts_no_gradient_that_was_only_zeroed(set_to_none):
+def test_mean_does_not_count_a_zeroed_gradient(set_to_none):
     always, second = (torch.nn.Parameter(torch.ones(1)) for _ in range(2))
     optimizer = torch.optim.SGD([always, second], lr=0.0)
     micro_batches = gqt.MicroBatchAccumulator([always, second], 2, reduction_type="MEAN")
@@ -161,7 +161,7 @@ def test_mean_counts_no_gradient_that_was_only_zeroed(set_to_none):
 
 
 @pytest.mark.parametrize("spec", [gq.DenseSpec("float32"), gq.SparseSpec("float32")])
-def test_member_that_nobody_touched_and_whose_shape_nobody_declared_has_no_gradient(spec):
+def test_untouched_member_without_a_declared_shape_gets_no_gradient(spec):
     params = {"a": torch.nn.Parameter(torch.ones(3)), "b": torch.nn.Parameter(torch.ones(4, 2))}
     with gq.AccumulatorGroup({"a": gq.DenseSpec("float32"), "b": spec}) as group:
         group.apply({"a": torch.ones(3)}, local_step=None)
@@ -172,7 +172,7 @@ def test_member_that_nobody_touched_and_whose_shape_nobody_declared_has_no_gradi
     assert params["b"].grad is None
 
 
-def test_model_with_merged_gradients_goes_to_another_process_without_a_warning():
+def test_model_with_merged_gradients_pickles_for_another_process_without_a_warning():
     net = torch.nn.Linear(2, 1)
     micro_batches = gqt.MicroBatchAccumulator(net.parameters(), 1)
     net(torch.ones(1, 2)).sum().backward()
@@ -182,7 +182,7 @@ def test_model_with_merged_gradients_goes_to_another_process_without_a_warning()
         multiprocessing.reduction.ForkingPickler.dumps(net)
 
 
-def test_group_for_a_whole_module_trains_it_as_plain_training_does():
+def test_group_from_module_specs_matches_plain_training():
     class Tied(torch.nn.Module):
         def __init__(self):
             super().__init__()
@@ -215,7 +215,7 @@ def test_group_for_a_whole_module_trains_it_as_plain_training_does():
                 optimizer.zero_grad()
         trained.append([parameter.detach().numpy() for parameter in each.parameters()])
     for expected, got in zip(*trained, strict=True):
-        np.testing.assert_allclose(got, expected, rtol=1e-5)  # repeated ids are added in another order
+        np.testing.assert_allclose(got, expected, rtol=1e-5)  # Duplicate ids are added in a different order.
 
 
 @pytest.mark.parametrize(
@@ -229,7 +229,7 @@ def test_module_without_parameters_of_known_shape_is_rejected(module, words):
         gqt.module_specs(module)
 
 
-def test_table_that_other_modules_share_is_sparse_only_if_its_gradients_are():
+def test_group_accepts_gradients_of_a_table_tied_to_a_linear_layer():
     net = torch.nn.ModuleDict({"table": torch.nn.Embedding(5, 2, sparse=True), "out": torch.nn.Linear(2, 5)})
     net["out"].weight = net["table"].weight
     with gq.AccumulatorGroup(gqt.module_specs(net)) as group:

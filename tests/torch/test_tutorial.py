@@ -1,4 +1,4 @@
-"""The tutorial's programs learn WordNet however they are run, and its page shows their code and what they print."""
+"""The tutorial's programs learn WordNet in every mode, and docs/tutorial.md shows their real code and output."""
 
 import contextlib
 import io
@@ -29,7 +29,7 @@ EXAMPLE = Path(wordnet.__file__)
 PLAIN_EXAMPLE = EXAMPLE.with_name("plain_wordnet.py")
 PAGE = (EXAMPLE.parents[1] / "docs" / "tutorial.md").read_text(encoding="utf-8")
 SHOWN = dict(re.findall(r"^\$ python examples/wordnet.py ?(.*?)\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL))
-"""The output on the page, by the arguments of its command."""
+"""The output that the tutorial shows, keyed by the command's arguments."""
 FIGURE = re.compile(r"-?\b\d\.\d+")
 
 
@@ -38,7 +38,7 @@ def figures_of(text):
 
 
 def assert_shown(arguments, output, tolerance=0.0015):
-    """The last digit may differ on another kind of processor."""
+    """Compare the output with the tutorial's. The last digit may differ on another kind of processor."""
     assert FIGURE.sub("#", output) == FIGURE.sub("#", SHOWN[arguments])
     assert figures_of(output) == pytest.approx(figures_of(SHOWN[arguments]), abs=tolerance)
 
@@ -63,7 +63,7 @@ def folder(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def begin():
-    """Return a function that gives a new model and the data as the program's `main` does, but reads them only once."""
+    """Return a function that creates a model and returns the data as `main` does. The data is read only once."""
     torch.manual_seed(0)
     data, state = wordnet.split(wordnet.read_kinds(wordnet.WORDNET)), torch.get_rng_state()
 
@@ -82,7 +82,7 @@ def trained(begin, folder):
     return output.getvalue()
 
 
-def test_code_on_the_page_is_the_programs():
+def test_tutorial_code_matches_the_example_programs():
     loop, *blocks = re.findall(r"^```python\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
     assert textwrap.indent(loop, "    ") in PLAIN_EXAMPLE.read_text(encoding="utf-8")
     assert len(blocks) >= 7
@@ -90,7 +90,7 @@ def test_code_on_the_page_is_the_programs():
 
 
 def assert_plain_shown(start, output):
-    """The page leaves out the seconds, and the last digit of the share may differ on another kind of processor."""
+    """Compare the output with the tutorial's, which omits the time. The percentage may vary with the processor."""
     shown = re.search(rf"^\$ {start} examples/plain_wordnet.py\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)[1]
     share = re.compile(r"[\d.]+(?=%)")
     assert share.sub("#", re.sub(r"in [\d.]+ s;", "in ... s;", output)) == share.sub("#", shown)
@@ -101,13 +101,14 @@ def assert_plain_shown(start, output):
     ("start", "options"),
     [("gradquorum run", ["-m", "gradquorum", "run"]), pytest.param("python", [], marks=pytest.mark.soak)],
 )
-def test_ordinary_program_prints_what_the_page_shows(start, options):
+def test_plain_program_prints_the_documented_output(start, options):
     done = subprocess.run([sys.executable, *options, PLAIN_EXAMPLE], capture_output=True, text=True, timeout=500)
     assert done.returncode == 0, done.stderr
-    assert_plain_shown(start, done.stdout + done.stderr.replace(HUGE_PAGES_SUFFIX, ""))  # It depends on the system.
+    # The note about huge pages depends on the system.
+    assert_plain_shown(start, done.stdout + done.stderr.replace(HUGE_PAGES_SUFFIX, ""))
 
 
-def test_ordinary_program_with_the_pages_edits_gets_sparse_updates_and_the_same_result(monkeypatch, capsys):
+def test_documented_edits_give_sparse_updates_and_the_same_result(monkeypatch, capsys):
     code = PLAIN_EXAMPLE.read_text(encoding="utf-8")
     imports, in_main = re.findall(r"^```diff\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
     for diff, indent in (imports, ""), (in_main, "    "):
@@ -122,26 +123,26 @@ def test_ordinary_program_with_the_pages_edits_gets_sparse_updates_and_the_same_
 
 
 @pytest.mark.linux
-def test_held_out_pairs_are_not_trained_on_and_false_pairs_are_false(begin):
+def test_training_held_out_and_negative_pairs_are_disjoint(begin):
     training, held_out, false = (set(map(tuple, pairs.tolist())) for pairs in begin()[1])
     assert len(held_out) == 37_000 and f"{len(training) + len(held_out):,} such facts" in PAGE
     assert not held_out & training and not false & (training | held_out)
     assert tuple(wordnet.ids_of(["dog.02084071", "animal.00015388"]).tolist()) in held_out
 
 
-def test_auc_counts_ties_half():
+def test_auc_counts_a_tie_as_one_half():
     held_out, false = torch.tensor([[3, 0], [2, 0]]), torch.tensor([[4, 0], [2, 0], [1, 0], [0, 0]])
     assert wordnet.auc(lambda nouns, kinds: nouns + kinds, wordnet.Data(None, held_out, false)) == (3 + 2.5) / 8
 
 
 @pytest.mark.linux
-def test_plain_loop_reaches_the_auc_on_the_page(begin, capsys):
+def test_plain_loop_reaches_the_documented_auc(begin, capsys):
     wordnet.train_plainly(*begin())
     assert_shown("", capsys.readouterr().out)
 
 
 @pytest.mark.linux
-def test_training_reaches_the_auc_on_the_page(trained):
+def test_training_reaches_the_documented_auc(trained):
     assert figures_of(trained)[-1] >= 0.91
     assert_shown("build/first.pt", trained)
 
@@ -155,13 +156,13 @@ def test_training_reaches_the_auc_on_the_page(trained):
         pytest.param("build/ray.pt --workers 2 --ray local", marks=[pytest.mark.ray, pytest.mark.soak]),
     ],
 )
-def test_command_with_workers_prints_what_the_page_shows_and_ends_with_the_same_model(arguments, trained, folder):
+def test_run_with_workers_prints_the_documented_output_and_gives_the_same_model(arguments, trained, folder):
     assert_shown(arguments, run(folder, arguments))
     assert_same_model(folder / arguments.split()[0], folder / "build/first.pt")
 
 
 @pytest.mark.linux
-def test_two_workers_stopped_while_saving_and_resumed_end_as_one_worker_does(begin, trained, folder, monkeypatch):
+def test_run_interrupted_while_saving_resumes_to_the_same_model(begin, trained, folder, monkeypatch):
     def save_a_part_of_the_third(state, path, save=torch.save):
         save(state, path)
         if state["scheduler"]["last_epoch"] == 3:
@@ -176,7 +177,7 @@ def test_two_workers_stopped_while_saving_and_resumed_end_as_one_worker_does(beg
 
 
 @pytest.mark.linux
-def test_another_process_answers_from_the_checkpoint(trained, folder):
+def test_another_process_answers_queries_from_the_checkpoint(trained, folder):
     (arguments,) = (arguments for arguments in SHOWN if "--ask" in arguments)
     assert_shown(arguments, run(folder, arguments), tolerance=0.15)
 
@@ -200,8 +201,8 @@ def test_frozen_model_has_the_same_auc_in_onnx_runtime_without_gradquorum(begin,
 
 @pytest.mark.linux
 @pytest.mark.ray
-def test_training_resumed_on_ray_ends_as_on_one_machine(ray_cluster, begin, trained, folder):
-    """A fourth epoch, over few pairs: a whole training takes minutes there."""
+def test_training_resumed_on_ray_matches_one_machine(ray_cluster, begin, trained, folder):
+    """Train only a short fourth epoch, because a full training run takes minutes on Ray."""
     code = EXAMPLE.read_text(encoding="utf-8").replace("range(scheduler.last_epoch + 1, EPOCHS + 1)", "[4]")
     (short := folder / "short.py").write_text(code.replace(".split(BATCH_SIZE)", ".split(BATCH_SIZE)[:20]"))
     for name in "here.pt", "ray.pt":
@@ -215,7 +216,7 @@ def test_training_resumed_on_ray_ends_as_on_one_machine(ray_cluster, begin, trai
 
 @pytest.mark.linux
 @pytest.mark.parametrize("trains", [False, pytest.param(True, marks=pytest.mark.soak)])
-def test_hashed_tables_are_as_the_page_says(begin, trains):
+def test_hashed_tables_have_the_documented_sizes_collisions_and_auc(begin, trains):
     _, data = begin()
     columns = [ids.unique() for ids in data.training.T]
     assert [len(ids) for ids in columns] == [82_113, 16_873]
@@ -237,7 +238,7 @@ def test_hashed_tables_are_as_the_page_says(begin, trains):
         ("--workers 2", "need a checkpoint"),
     ],
 )
-def test_program_says_what_is_missing(arguments, advice, tmp_path, monkeypatch, capsys):
+def test_program_error_says_what_is_missing(arguments, advice, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "argv", ["wordnet.py", *arguments.split()])
     with pytest.raises(SystemExit):

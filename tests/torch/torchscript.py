@@ -1,6 +1,7 @@
-"""What `torch.jit` has exported up to PyTorch 2.13, from the modules in which it is defined.
+"""The functions that `torch.jit` exports up to PyTorch 2.13, imported from the modules that define them.
 
-In 2.16 only those have it. TensorBoard and the ONNX exporter still use it there, so all its tests still apply.
+PyTorch 2.16 has them only in those modules. Its TensorBoard and ONNX exporters still use TorchScript, so our
+TorchScript tests still apply.
 """
 
 from torch.jit._freeze import freeze

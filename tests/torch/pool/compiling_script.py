@@ -1,4 +1,4 @@
-"""A script that uses PyTorch's decorators. It fails unless a pool gives each the gradient of one process."""
+"""A script that uses PyTorch's decorators. It fails if a pool's gradients differ from those of a single process."""
 
 import sys
 
@@ -15,7 +15,7 @@ OPTIONS = {"backend": sys.argv[1]}
 
 class Layer(nn.Module):
     def forward(self, rows):
-        return torch.tanh(rows) * SCALE + torch.compiler.is_compiling()  # So the loss tells whether it was compiled.
+        return torch.tanh(rows) * SCALE + torch.compiler.is_compiling()  # The loss shows whether this was compiled.
 
 
 class Reverse(torch.autograd.Function):
@@ -99,7 +99,7 @@ for num_workers in 1, 0:
             before = num_graphs()
             for loss_of in compiled:
                 check(loss_of)
-            if torch.__version__ < "2.7":  # It compiles `decorated` again, as `not_compiled` arrives as a new object.
+            if torch.__version__ < "2.7":  # It recompiles `decorated`, because `not_compiled` arrives as a new object.
                 before += 1
             assert num_graphs() == before > 0, "a second epoch has compiled again"
         SCALE += 1

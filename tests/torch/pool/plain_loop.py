@@ -1,4 +1,4 @@
-"""What a pool promises to equal: one process that accumulates the gradients of the same batches."""
+"""The reference for pools: a single process that accumulates the gradients of the same batches."""
 
 import copy
 import itertools
@@ -10,7 +10,7 @@ import torch
 
 
 class PlainLoop:
-    """Has the `backward` of a pool, and is written without any of its code."""
+    """An independent implementation of a pool's `backward`."""
 
     def __init__(self, model, batches_per_step, seed=0):
         self.model, self.batches_per_step, self.seed, self.step = model, batches_per_step, seed, 0
@@ -31,7 +31,7 @@ class PlainLoop:
                     outputs.append(output)
                     loss = loss * share
                     loss.backward()
-                total, loss = total + loss.item(), None  # its graph knows the parameters' shapes
+                total, loss = total + loss.item(), None  # The graph would keep the parameters' old shapes.
                 kept = self._state() if slot == 0 else kept  # noqa: F821
             self._restore(kept)
             self.step += 1

@@ -1,7 +1,8 @@
-"""A training with dropout, `BatchNorm` and sampled negatives, whose workers are late and get killed.
+"""A training run with dropout, `BatchNorm` and sampled negatives, in which workers are delayed and killed.
 
-It is run by ``python -c``. Its arguments are a folder to resume from, and for each training "WORKERS KILLS", or with a
-third number the step at which the chief is killed. It prints a digest of the model, and the restarts of workers.
+Run it with ``python -c``. The first argument is a folder to resume from. Each further argument describes one run, as
+"WORKERS KILLS", or "WORKERS KILLS STEP" to kill the chief at that step. Each run prints a digest of the model and
+the number of worker restarts.
 """
 
 import hashlib
@@ -23,7 +24,7 @@ chance = random.SystemRandom
 class Model(torch.nn.Module):
     def __init__(self):
         super().__init__()
-        self.table = torch.nn.Embedding(300_000, 64, sparse=True)  # more than a small /dev/shm holds
+        self.table = torch.nn.Embedding(300_000, 64, sparse=True)  # This table does not fit in a small /dev/shm.
         self.head = torch.nn.Sequential(torch.nn.Dropout(0.2), torch.nn.BatchNorm1d(64), torch.nn.Linear(64, 1))
 
 
@@ -45,7 +46,9 @@ def train(path, num_workers, num_kills, kill_at=None):
             optimizer.step()
             if step.number % 3 == 0 and step.number < 3 * num_kills:
                 victim = chance().choice(step.outputs), signal.SIGKILL
-                threading.Timer(0.002 * chance().random(), os.kill, victim).start()  # in the next step, or before it
+                threading.Timer(
+                    0.002 * chance().random(), os.kill, victim
+                ).start()  # It fires before or in the next step.
             if kill_at == step.number + 5:
                 torch.save((model.state_dict(), pool.step), path)
             if kill_at == step.number:

@@ -1,4 +1,4 @@
-"""With keyed tables, a pool's loop gives the bits of one process, wherever the tables are."""
+"""With keyed tables, a pool is bitwise identical to a single process, both on one machine and on Ray."""
 
 import contextlib
 import copy
@@ -22,7 +22,7 @@ def in_one_process(model, optimizer):
 
 
 def training(make_pool, make_optimizer):
-    """Train before, in and after a pool, go back to a checkpoint in the middle, and return all that could be seen."""
+    """Train before, in and after a pool, restore a checkpoint midway, and return all observable state."""
     model, seen = models.Model(admit_after=2, evict_after=3), []
     optimizer = make_optimizer(model.parameters())
     models.train(model, optimizer, models.BATCHES[:4])
@@ -49,7 +49,7 @@ def training(make_pool, make_optimizer):
 
 
 @pytest.mark.parametrize("num_workers", [0, 2])
-def test_on_one_machine(num_workers):
+def test_local_pool_is_bitwise_identical_to_one_process(num_workers):
     def make_pool(model, optimizer):
         return gqt.WorkerPool(model, num_workers, batches_per_step=2)
 
@@ -74,7 +74,7 @@ def test_hook_on_a_table_runs_in_the_chief_on_the_whole_gradient():
         pytest.param(optim.SGD, 2, 0, marks=pytest.mark.soak),
     ],
 )
-def test_on_ray(ray_pool, make_optimizer, num_shards, num_workers):
+def test_ray_pool_is_bitwise_identical_to_one_process(ray_pool, make_optimizer, num_shards, num_workers):
     def make_pool(model, optimizer):
         return gqt.WorkerPool(model, num_workers, batches_per_step=2, target=Target(num_shards), optimizer=optimizer)
 
@@ -83,7 +83,7 @@ def test_on_ray(ray_pool, make_optimizer, num_shards, num_workers):
 
 
 @pytest.mark.ray
-def test_on_ray_what_cannot_work_is_rejected(ray_pool):
+def test_ray_pool_rejects_pytorchs_optimizer_and_state_access_outside_gathered(ray_pool):
     model = models.Model()
     with ray_pool.used():
         with pytest.raises(gq.InvalidArgumentError, match=r"gradquorum\.torch\.optim"):

@@ -1,4 +1,4 @@
-"""`gq.torch.WorkerPool` on one machine keeps its promises (docs/pool.md)."""
+"""`gq.torch.WorkerPool` on one machine behaves as docs/pool.md describes."""
 
 import collections
 import copy
@@ -37,7 +37,7 @@ BATCHES = list(torch.randint(30, (14, 6), generator=torch.Generator().manual_see
 
 @pytest.fixture(scope="module")
 def workers():
-    """One pool for most tests, each of which puts its own model into the one that the pool has."""
+    """One pool for most tests. Each test adds its own model to the pool's container module."""
     holder = nn.Sequential()
     with gq.torch.WorkerPool(holder, 2, batches_per_step=3) as pool:
         yield holder, pool
@@ -45,7 +45,7 @@ def workers():
 
 @pytest.fixture(params=[0, 2], ids=["inline", "workers"])
 def pool_for(request):
-    """Return a function that gives a model a pool, whose `backward` calls `loss_of` with that model."""
+    """Return a factory that puts a model in a pool. The result's `backward` calls `loss_of` with that model."""
     if request.param:
         holder, pool = request.getfixturevalue("workers")
     else:
@@ -100,12 +100,12 @@ def check_like_one_process(pool_for, model, loss_of=call, body=None, batches=BAT
     return models
 
 
-def test_gradients_and_buffers_are_those_of_one_process(pool_for):
+def test_gradients_and_buffers_match_one_process(pool_for):
     model, _ = check_like_one_process(pool_for, Net())
     assert model.head[1].num_batches_tracked == 5
 
 
-def test_unequal_batches_get_their_share(pool_for):
+def test_unequal_batches_are_weighted_as_in_one_process(pool_for):
     batches = [ids[: 2 + number % 4] for number, ids in enumerate(BATCHES)]
     check_like_one_process(pool_for, Net(), batches=batches, weight=len)
 
@@ -118,7 +118,7 @@ def test_batch_of_weight_0_adds_nothing_although_its_loss_is_nan(pool_for):
     assert np.isnan(next(steps).loss) and model.weight.grad is None
 
 
-def test_layout_follows_the_batches_and_what_none_reached_has_no_gradient(pool_for):
+def test_gradient_layout_matches_one_process_and_unused_parameters_get_no_gradient(pool_for):
     def loss_of(model, number):
         ids = torch.tensor([number, 3])
         loss = model["table"](ids).sum() + nn.functional.embedding(ids, model["plain"].weight, sparse=True).sum()
@@ -133,7 +133,7 @@ def rebind(model, step):
 
 
 def swap(model, step):
-    """Keep the old memory for a step, as an average of the weights does."""
+    """Swap the weight with another tensor that stays alive, as weight averaging does."""
     model.__dict__.setdefault("kept", [model.emb.weight.data * 2])
     model.kept[0], model.emb.weight.data = model.emb.weight.data, model.kept[0]
 
@@ -158,7 +158,7 @@ BODIES = {
 
 
 @pytest.mark.parametrize("body", BODIES)
-def test_what_the_body_does_to_the_model_counts_from_the_next_step(pool_for, body):
+def test_model_changes_in_the_loop_body_take_effect_in_the_next_step(pool_for, body):
     check_like_one_process(pool_for, Net(), body=BODIES[body])
 
 
@@ -167,7 +167,7 @@ class Config:
     factor: float
 
 
-def test_plain_data_on_the_model_is_followed_in_place(pool_for):
+def test_in_place_changes_to_plain_attributes_are_synchronized(pool_for):
     def loss_of(model, batch):
         model.history.append(batch)
         return model.weight.sum() * model.config.factor * model.options["factor"] * model.array[0]
@@ -180,7 +180,7 @@ def test_plain_data_on_the_model_is_followed_in_place(pool_for):
     assert history == [0, 3, 6]
 
 
-def test_item_that_is_replaced_in_a_long_container_is_followed(pool_for):
+def test_replaced_item_in_a_long_container_is_synchronized(pool_for):
     def loss_of(model, batch):
         model.last[70] = batch
         return model.weight.sum() * model.messages[70]
@@ -194,7 +194,7 @@ def test_item_that_is_replaced_in_a_long_container_is_followed(pool_for):
 
 @pytest.mark.filterwarnings("ignore:.*weight_norm` is deprecated")
 @pytest.mark.parametrize("normalize", [nn.utils.weight_norm, nn.utils.parametrizations.weight_norm], ids=["old", "new"])
-def test_recurrent_layer_with_computed_weights_follows_its_parameters(pool_for, normalize):
+def test_lstm_with_weight_norm_gets_the_gradients_of_one_process(pool_for, normalize):
     def gradients(make_loop):
         torch.manual_seed(0)
         model = normalize(nn.LSTM(1, 2).double(), "weight_hh_l0")
@@ -208,7 +208,7 @@ def test_recurrent_layer_with_computed_weights_follows_its_parameters(pool_for, 
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf])
-def test_gradient_that_is_not_finite_arrives_as_in_one_process(pool_for, value):
+def test_nonfinite_gradient_reaches_the_chief(pool_for, value):
     model = Net()
     step = next(pool_for(model).backward(lambda model, one: model(BATCHES[0]) * one, [1, value, 1]))
     assert not np.isfinite(step.loss)
@@ -229,7 +229,7 @@ def test_cache_that_the_loss_clears_is_cleared_in_the_chief(pool_for, has_graph)
         model.cache = model.weight * 2 if has_graph else model.weight.detach() * 2
 
 
-def test_cache_with_a_graph_is_made_again_for_each_batch(pool_for):
+def test_cache_with_a_graph_is_recomputed_for_each_batch(pool_for):
     def loss_of(model, ids):
         if getattr(model, "cache", None) is None:
             model.cache = model.weight.tanh()
@@ -241,14 +241,14 @@ def test_cache_with_a_graph_is_made_again_for_each_batch(pool_for):
 
 
 @pytest.mark.parametrize("write", [lambda bank: bank.add_(1), lambda bank: bank.data.add_(1)], ids=["seen", "unseen"])
-def test_large_buffer_that_each_batch_writes_is_followed(pool_for, write):
+def test_large_buffer_written_by_every_batch_is_synchronized(pool_for, write):
     model = nn.Linear(1, 1)
     model.register_buffer("bank", torch.zeros(100_000))
     check_like_one_process(pool_for, model, lambda model, _: model.weight.sum() * write(model.bank)[5].clone())
     assert model.bank[0] == 5
 
 
-def test_late_unseen_write_to_a_large_buffer_is_an_error(pool_for):
+def test_late_untracked_write_to_a_large_buffer_raises(pool_for):
     model = nn.Linear(1, 1)
     model.register_buffer("bank", torch.zeros(100_000))
     with pytest.raises(
@@ -262,7 +262,7 @@ def reverse(array):
     array[:] = array[::-1].copy()
 
 
-LARGE = {  # How to make a value, write to it, and read a number that the write changes.
+LARGE = {  # Each entry has functions that create a value, modify it, and read a number that the change affects.
     "order": (lambda: np.arange(100_000), reverse, lambda ids: ids[0]),
     "signs": (lambda: np.ones(1 << 17), lambda all: np.negative(all, out=all), lambda all: all[0]),
     "array in dict": (lambda: {0: np.zeros(100_000)}, lambda all: np.add.at(all[0], 9, 1), lambda all: all[0][9]),
@@ -277,7 +277,7 @@ LARGE = {  # How to make a value, write to it, and read a number that the write 
 
 
 @pytest.mark.parametrize("kind", LARGE)
-def test_write_at_each_step_is_followed_whatever_the_size(pool_for, kind):
+def test_value_written_at_every_step_is_synchronized_at_any_size(pool_for, kind):
     make, write, read = LARGE[kind]
     model = nn.Linear(1, 1)
     model.data = make()
@@ -287,7 +287,7 @@ def test_write_at_each_step_is_followed_whatever_the_size(pool_for, kind):
 
 
 @pytest.mark.parametrize("kind", LARGE)
-def test_late_write_is_an_error_before_the_loop_ends(pool_for, kind):
+def test_late_write_raises_before_the_loop_ends(pool_for, kind):
     make, write, _ = LARGE[kind]
     model = nn.Linear(1, 1)
     with pytest.raises(gq.InvalidArgumentError, match=r"m\.data: this value was modified"):
@@ -298,7 +298,7 @@ def test_late_write_is_an_error_before_the_loop_ends(pool_for, kind):
                 write(model.data)
 
 
-def test_late_write_by_the_loss_is_an_error_before_the_loop_ends():
+def test_late_write_by_the_loss_function_raises_before_the_loop_ends():
     model = nn.Linear(1, 1)
     model.bank = torch.zeros(100_000)
     with (
@@ -309,7 +309,7 @@ def test_late_write_by_the_loss_is_an_error_before_the_loop_ends():
 
 
 @pytest.mark.parametrize("breaks", [False, True])
-def test_late_write_in_a_loop_of_unknown_length_gets_a_warning(caplog, breaks):
+def test_late_write_warns_in_a_loop_of_unknown_length(caplog, breaks):
     model = nn.Linear(1, 1)
     model.order = np.arange(100_000)
     model.constant = [Config(np.ones(3)), model.weight, object(), collections.OrderedDict(a="b"), np.int64(3)] * 20
@@ -325,7 +325,7 @@ def test_late_write_in_a_loop_of_unknown_length_gets_a_warning(caplog, breaks):
 
 
 @pytest.mark.parametrize(("batches_per_step", "num_warnings"), [(1, 0), (2, 1)])
-def test_metric_on_the_model_gets_one_warning_if_it_misses_batches(caplog, batches_per_step, num_warnings):
+def test_metric_on_the_model_warns_once_if_it_misses_batches(caplog, batches_per_step, num_warnings):
     def loss_of(model, ids):
         model.auc.update(ids / 30, ids % 2)
         return model.bias.sum()
@@ -338,7 +338,7 @@ def test_metric_on_the_model_gets_one_warning_if_it_misses_batches(caplog, batch
     assert ["auc," in message and "step.outputs" in message for message in caplog.messages] == [True] * num_warnings
 
 
-def test_totals_get_a_warning_and_caches_and_batch_norm_get_none(caplog):
+def test_running_totals_warn_but_caches_and_batch_norm_do_not(caplog):
     def loss_of(model, ids):
         loss = model(ids)
         model.count += len(ids)
@@ -360,7 +360,7 @@ def test_totals_get_a_warning_and_caches_and_batch_norm_get_none(caplog):
 
 
 @pytest.mark.parametrize(("step_seconds", "names"), [(0.05, ["history"]), (1, [])])
-def test_state_that_takes_much_of_a_step_to_send_gets_one_warning(caplog, monkeypatch, step_seconds, names):
+def test_state_that_is_slow_to_send_warns_once(caplog, monkeypatch, step_seconds, names):
     monkeypatch.setattr("gradquorum.torch.pool.advice.thread_time", itertools.count(0, 0.01).__next__)
     monkeypatch.setattr("gradquorum.torch.pool.advice.monotonic", itertools.count(0, step_seconds).__next__)
     model = nn.Linear(1, 1)
@@ -373,7 +373,7 @@ def test_state_that_takes_much_of_a_step_to_send_gets_one_warning(caplog, monkey
 
 @pytest.mark.filterwarnings("ignore:.*set_vital")
 @pytest.mark.parametrize("wrap", [lambda all: all, enumerate, lambda all: (one for one in itertools.islice(all, 3))])
-def test_prefetch_from_a_loader_with_a_state_gets_one_warning(caplog, wrap):
+def test_prefetch_from_a_stateful_loader_warns_once(caplog, wrap):
     stateful = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader(range(4))
     plain = torch.utils.data.DataLoader(range(4))
     with gq.torch.WorkerPool(nn.Linear(1, 1), 0) as pool:
@@ -382,7 +382,7 @@ def test_prefetch_from_a_loader_with_a_state_gets_one_warning(caplog, wrap):
             assert caplog.text.count("prefetch=True") == count
 
 
-def test_what_does_not_change_travels_once_and_a_view_sends_only_its_elements(workers, monkeypatch):
+def test_unchanged_state_is_sent_once_and_a_view_sends_only_its_elements(workers, monkeypatch):
     (holder, pool), sizes = workers, []
     holder.add_module("m", nn.Embedding(1 << 18, 4, sparse=True))
     holder.m.register_buffer("features", torch.ones(1 << 20))
@@ -396,7 +396,7 @@ def test_what_does_not_change_travels_once_and_a_view_sends_only_its_elements(wo
     assert len(large) <= 2 and max(large) < 1.1 * holder.m.features.nbytes
 
 
-def test_tied_and_parametrized_and_captured_parts_are_the_workers_own(pool_for):
+def test_tied_parametrized_and_captured_modules_train_in_workers(pool_for):
     model = nn.Sequential(
         nn.Embedding(30, 4), nn.utils.parametrizations.spectral_norm(nn.Linear(4, 4)), nn.Linear(4, 30)
     )
@@ -415,7 +415,7 @@ def test_hooks_on_parameters_run_once_in_the_chief_on_the_merged_gradient(pool_f
     assert model.weight.grad.values().ravel().tolist() == [2, 4]
 
 
-def test_dense_gradient_of_a_large_table_gets_one_line_of_advice(caplog):
+def test_dense_gradient_of_a_large_table_warns_once(caplog):
     with gq.torch.WorkerPool(nn.Embedding(1 << 18, 4), 0) as pool:
         list(pool.backward(lambda model, ids: model(ids).sum(), BATCHES[:2]))
     (advice,) = caplog.messages
@@ -425,7 +425,7 @@ def test_dense_gradient_of_a_large_table_gets_one_line_of_advice(caplog):
 @pytest.mark.parametrize(
     ("calls", "num_warnings"), [("zero_grad step", 1), ("step zero_grad step", 0), ("zero_grad", 0)]
 )
-def test_zero_grad_before_the_step_gets_one_warning(caplog, calls, num_warnings):
+def test_zero_grad_before_the_optimizer_step_warns_once(caplog, calls, num_warnings):
     optimizer = torch.optim.SGD((model := nn.Linear(1, 1)).parameters())
     with gq.torch.WorkerPool(model, 0) as pool:
         for _ in pool.backward(lambda model, _: model.weight.sum(), range(3)):
@@ -434,7 +434,7 @@ def test_zero_grad_before_the_step_gets_one_warning(caplog, calls, num_warnings)
 
 
 @pytest.mark.parametrize(("step", "seed", "num_warnings"), [(0, 0, 1), (1, 0, 0), (0, 1, 0)])
-def test_second_pool_that_repeats_the_draws_of_the_first_gets_a_warning(caplog, step, seed, num_warnings):
+def test_second_pool_warns_if_it_repeats_the_random_numbers_of_the_first(caplog, step, seed, num_warnings):
     model = nn.Linear(1, 1)
     for first, given in (0, 0), (step, seed):
         with gq.torch.WorkerPool(model, 0, seed=given) as pool:
@@ -443,7 +443,7 @@ def test_second_pool_that_repeats_the_draws_of_the_first_gets_a_warning(caplog, 
     assert caplog.text.count("open one pool around all epochs") == num_warnings
 
 
-def test_method_of_a_trainer_that_holds_its_pool_can_be_the_loss():
+def test_loss_can_be_a_method_of_a_trainer_that_holds_the_pool():
     class Trainer:
         def loss(self, model, batch):
             return self.model.bias.sum() * batch
@@ -455,7 +455,7 @@ def test_method_of_a_trainer_that_holds_its_pool_can_be_the_loss():
     assert trainer.model.bias.grad == 3
 
 
-def test_settings_of_the_chief_travel_and_its_generator_is_left_alone(pool_for, request):
+def test_chiefs_settings_reach_workers_and_its_rng_state_is_unchanged(pool_for, request):
     def loss_of(model, batch):
         output = model(torch.ones(1, 1, dtype=torch.float32))
         return output.sum(), (output, torch.get_default_dtype(), torch.are_deterministic_algorithms_enabled())
@@ -482,7 +482,7 @@ WRITES = {
 
 @pytest.mark.parametrize("when", [0, 10], ids=["at once", "later"])
 @pytest.mark.parametrize("write", WRITES)
-def test_write_to_a_parameter_is_an_error_and_changes_nothing(pool_for, write, when):
+def test_write_to_a_parameter_raises_and_changes_nothing(pool_for, write, when):
     def loss_of(model, number, write=WRITES[write]):
         if number == when:
             write(model.emb)
@@ -520,7 +520,7 @@ OUTSIDE = nn.Linear(1, 1)
         (call, (one for one in ()), "batch 0: cannot be pickled"),
     ],
 )
-def test_bad_loss_or_batch_is_rejected_and_the_model_is_as_it_was(pool_for, loss_of, batch, words):
+def test_bad_loss_or_batch_is_rejected_and_leaves_the_model_unchanged(pool_for, loss_of, batch, words):
     model = Net()
     before, model.scale.grad = copy.deepcopy(model.state_dict()), torch.tensor(7.0)
     with pytest.raises(gq.InvalidArgumentError, match=words):
@@ -545,14 +545,14 @@ def test_bad_model_is_rejected(make, words):
 @pytest.mark.filterwarnings(
     r"ignore:os.fork\(\) was called.*JAX:RuntimeWarning"
 )  # Once started, JAX warns of each fork.
-def test_data_loader_with_workers_of_its_own_works(pool_for):
+def test_data_loader_with_its_own_workers_yields_all_batches(pool_for):
     loader = torch.utils.data.DataLoader(range(30), batch_size=4, num_workers=1, multiprocessing_context="fork")
     steps = pool_for(nn.Embedding(30, 1)).backward(lambda model, ids: (model(ids).sum(), ids), loader, prefetch=True)
     assert len(steps) == 3
     assert torch.cat([ids for step in steps for ids in step.outputs]).tolist() == list(range(30))
 
 
-def test_nothing_is_left_after_an_exception_and_the_model_is_an_ordinary_one():
+def test_exception_releases_all_resources_and_restores_the_model():
     model, files = Net(), shared_files()
     model.emb.weight.data, model.view = model.emb.weight.data.T.contiguous().T, model.bag.weight.data[1]
     with pytest.raises(ZeroDivisionError), gq.torch.WorkerPool(model, 1) as pool, pool.gathered():
@@ -571,7 +571,7 @@ def test_nothing_is_left_after_an_exception_and_the_model_is_an_ordinary_one():
 
 
 def train(folder, *runs):
-    """Run `pool_training.py` as ``python -c`` does; where mounts can be made, with 64 MB in /dev/shm."""
+    """Run `pool_training.py` with ``python -c``. If mounting is allowed, limit /dev/shm to 64 MB."""
     code = Path(__file__).with_name("pool_training.py").read_text()
     small = ["unshare", "--mount", "sh", "-c", 'mount -t tmpfs -o size=64m none /dev/shm && exec "$@"', "sh"]
     can_mount = shutil.which("unshare") and not subprocess.run([*small, "true"], capture_output=True).returncode
@@ -581,7 +581,7 @@ def train(folder, *runs):
 
 
 @pytest.mark.parametrize("runs", [["2 5"], pytest.param(["1 20", "2 20", "5 20"], marks=pytest.mark.soak)])
-def test_result_is_bitwise_identical_for_any_workers_even_if_they_or_the_chief_die(tmp_path, runs):
+def test_result_is_bitwise_identical_for_any_worker_count_and_after_kills(tmp_path, runs):
     code, results, errors = train(tmp_path, "1 0", *runs, "2 0 30")
     assert code == -signal.SIGKILL, errors
     code, resumed, errors = train(tmp_path, "3 0")
@@ -591,7 +591,7 @@ def test_result_is_bitwise_identical_for_any_workers_even_if_they_or_the_chief_d
     assert (len(set(digests)), restarts) == (1, ("0", *kills, "0"))
 
 
-def test_programs_of_the_page_train_and_resume(tmp_path, monkeypatch, capsys):
+def test_documented_pool_examples_train_and_resume(tmp_path, monkeypatch, capsys):
     training, save, load, with_numpy = block("pool"), block("pool-save"), block("pool-load"), block("pool-numpy")
     monkeypatch.chdir(tmp_path)
     exec(training + save + "pool.step = 0\n" + load, names := {"__name__": "__main__"})

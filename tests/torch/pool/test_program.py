@@ -1,4 +1,4 @@
-"""The workers of a PyTorch pool run the chief's program. tests/pool/test_program.py has what needs no PyTorch."""
+"""The workers of a PyTorch pool run the chief's program. See tests/pool/test_program.py for tests without PyTorch."""
 
 import bdb
 import os
@@ -26,7 +26,7 @@ pytestmark = [
 
 
 @pytest.mark.parametrize("is_on_ray", [False, pytest.param(True, marks=pytest.mark.ray)])
-def test_devices_a_teacher_and_the_model_itself_in_a_module_are_the_chiefs(files, request, is_on_ray):
+def test_workers_follow_module_level_devices_models_and_schedulers(files, request, is_on_ray):
     setup = files.load(
         "setup",
         """
@@ -145,7 +145,7 @@ PROJECT = {
 
 
 @pytest.mark.parametrize("seconds", [0.5, pytest.param(60, marks=pytest.mark.soak)])
-def test_result_is_deterministic_despite_edited_files_killed_workers_and_a_stopped_chief(files, request, seconds):
+def test_result_is_deterministic_despite_edits_killed_workers_and_a_paused_chief(files, request, seconds):
     for name, text in PROJECT.items():
         files.write(name, text)
     edits = {

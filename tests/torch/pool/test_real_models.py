@@ -1,4 +1,4 @@
-"""Unmodified models of pykeen and PyTorch Geometric learn with a pool what they learn in one process."""
+"""Unmodified pykeen and PyTorch Geometric models train in a pool as they do in a single process."""
 
 import contextlib
 import types
@@ -37,7 +37,7 @@ def libraries(tmp_path_factory, by_value):
 
 
 class Accumulation:
-    """The usual loop of gradient accumulation, for models without randomness and state."""
+    """The usual gradient accumulation loop, for deterministic and stateless models."""
 
     def __init__(self, model, batches_per_step):
         self.model, self.size = model, batches_per_step
@@ -66,7 +66,7 @@ def of_pykeen(name, plain=PlainLoop, **options):
 
     def validate(model):
         scores = model.score_t(HELD_OUT[:, :2])
-        model.post_parameter_update()  # or the next step would train on the cache of this, which has no graph
+        model.post_parameter_update()  # Clear the cache. It has no graph, so the next step cannot train on it.
         return scores
 
     triples = CoreTriplesFactory.create(TRIPLES[:56], NUM_NODES, NUM_RELATIONS, create_inverse_triples=name == "ConvE")
@@ -76,7 +76,7 @@ def of_pykeen(name, plain=PlainLoop, **options):
 
 def rgcn():
     made = of_pykeen("RGCN")
-    made.model.entity_representations[0].edge_weighting = None  # pykeen has these weights only in float32
+    made.model.entity_representations[0].edge_weighting = None  # pykeen has these weights only in float32.
     return made
 
 
@@ -164,7 +164,7 @@ def epochs(made, backward, gathered=contextlib.nullcontext):
 
 
 def epochs_in(pool, name, made):
-    """Do the same with a pool whose model is a `ModuleDict`, which has this one under that name."""
+    """Run `epochs` in a pool whose model is a `ModuleDict` that holds `made.model` under `name`."""
 
     def backward(loss_of, batches):
         return pool.backward(lambda models, batch: loss_of(models[name], batch), batches, timeout=TIMEOUT)

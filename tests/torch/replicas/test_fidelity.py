@@ -1,4 +1,4 @@
-"""A replica gives what the ordinary model gives, or says why not."""
+"""A replica behaves like the original model, or raises an error that says why not."""
 
 import copy
 import inspect
@@ -37,7 +37,7 @@ class Model(nn.Module):
 
 @pytest.fixture
 def start(request):
-    """Make the group, the parameters and a replica of a model; on each target, if the test takes `target`."""
+    """Return a factory for a model's group, parameters and replica. It uses the test's `target` fixture, if any."""
     target = request.getfixturevalue("target") if "target" in request.fixturenames else "local"
     made = []
 
@@ -73,7 +73,7 @@ def assert_trains_like_pytorch(start, make, loss_of, **options):
     torch.testing.assert_close(model.state_dict(), trained.state_dict())
 
 
-def test_method_that_reads_a_parameter_before_any_call_has_its_current_value(target, start):
+def test_method_other_than_forward_reads_current_parameters(target, start):
     group, params, replica = start(Model())
     for _ in range(2):
         step(group, params, replica, lambda one: one.loss(IDS))
@@ -96,9 +96,9 @@ def test_replica_that_never_trains_reads_the_current_values(target, start):
         assert read() == number + 2
 
 
-def test_step_of_a_worker_looks_the_dense_layers_up_once_even_after_a_skipped_batch(target, start, monkeypatch):
+def test_worker_step_looks_up_dense_layers_once_even_after_a_skipped_batch(target, start, monkeypatch):
     group, params, _ = start(Model(), num_workers=1)
-    replica = gqt.make_replica(Model(), params, whole=["item"])  # on the chief's handle, which knows of an assign
+    replica = gqt.make_replica(Model(), params, whole=["item"])  # It uses the chief's handle, which sees each assign.
     calls, lookup = [], gq.Parameters.lookup
     monkeypatch.setattr(gq.Parameters, "lookup", lambda self, ids: calls.append(ids) or lookup(self, ids))
     with gq.SyncReplicas(group, 1, num_workers=1, update=params) as sync, sync.worker(0) as worker:
@@ -117,7 +117,7 @@ def test_step_of_a_worker_looks_the_dense_layers_up_once_even_after_a_skipped_ba
         assert replica.shift.item() == 4
 
 
-def test_call_that_is_interrupted_holds_no_values(start):
+def test_interrupted_forward_leaves_no_cached_values(start):
     def interrupt(*_):
         raise KeyboardInterrupt
 
@@ -131,7 +131,7 @@ def test_call_that_is_interrupted_holds_no_values(start):
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning:torch", "ignore:The .grad attribute of a Tensor that is not")
-def test_method_that_is_compiled_on_its_own_has_the_current_values(start):
+def test_separately_compiled_method_reads_current_parameters(start):
     loss = torch.compile(Model.loss, backend="eager")
     assert_trains_like_pytorch(
         start, Model, lambda one: one.loss(IDS) if type(one.shift) is nn.Parameter else loss(one, IDS)
@@ -187,7 +187,7 @@ def test_write_through_a_view_or_by_an_optimizer_is_rejected(start):
     with pytest.raises(ValueError, match="read-only"):
         weight.detach().numpy()[0] = 0
     assert weight.data.clone().zero_().tolist() == [[0], [0]]
-    assert replica.double()(IDS).dtype == torch.float64  # changes no value
+    assert replica.double()(IDS).dtype == torch.float64  # The conversion is allowed, because it changes no value.
 
 
 def test_state_that_cannot_be_restored_is_rejected(target, start, caplog):
@@ -267,7 +267,7 @@ class Table(nn.Embedding):
         return self(IDS)
 
 
-def test_embedding_with_more_than_rows_is_rejected_or_kept_whole(start):
+def test_embedding_with_hooks_or_methods_is_rejected_unless_kept_whole(start):
     def make():
         model = Model(sparse=False)
         model.emb.weight.register_hook(lambda grad: grad.clamp(max=0.1))
@@ -297,7 +297,7 @@ def test_part_that_cannot_be_copied_is_rejected(start, message):
         start(model)
 
 
-def test_metadata_is_answered_without_a_lookup(start):
+def test_tensor_metadata_needs_no_lookup(start):
     model = Model()
     _, params, replica = start(model)
     params.close()

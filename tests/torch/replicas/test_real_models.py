@@ -1,4 +1,4 @@
-"""Gradients as models make them: in changing layouts, under wrappers, with weights computed from data."""
+"""Gradients as real models produce them: with changing layouts, under wrappers, and with data-dependent weights."""
 
 import numpy as np
 import pytest
@@ -16,7 +16,7 @@ def table_of(*rows):
     return torch.nn.Embedding.from_pretrained(torch.tensor(rows)[:, None], freeze=False, sparse=True)
 
 
-def test_a_sparse_table_that_is_also_the_output_layer(make):
+def test_sparse_table_can_also_be_the_output_layer(make):
     table = table_of(1.0, 2.0)
     group = make.group(gqt.module_specs(table, "MEAN_BY_COUNT"))
     for word in (0, 1):
@@ -26,7 +26,7 @@ def test_a_sparse_table_that_is_also_the_output_layer(make):
     assert group.take(2, timeout=0)["weight"].values.ravel().tolist() == [3, 3]
 
 
-def test_a_plain_parameter_that_is_looked_up_sparsely(make):
+def test_plain_parameter_can_have_a_sparse_gradient(make):
     model = torch.nn.ParameterDict({"p": torch.tensor([[2.0], [1.0]])})
     group = make.group(gqt.module_specs(model), expected_workers=1, max_per_worker=1)
     F.embedding(torch.tensor([1, 1]), model["p"], sparse=True).sum().backward()
@@ -46,7 +46,7 @@ LAYOUTS = {
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.complex64], ids=str)
-def test_every_layout_for_every_kind_of_member(make, dtype):
+def test_sparse_and_dense_accumulators_accept_every_layout(make, dtype):
     sparse, dense = make.sparse(dtype, (4, 2)), make.dense(dtype, (4, 2))
     for layout in LAYOUTS.values():
         assert gqt.apply_grad(sparse, layout(dtype))
@@ -57,13 +57,13 @@ def test_every_layout_for_every_kind_of_member(make, dtype):
     assert rows.to_dense().tolist() == gqt.take_grad(dense, 4, timeout=0).tolist() == WANT
 
 
-def test_a_nan_in_a_dense_gradient_of_a_sparse_member_is_seen(make):
+def test_nan_in_a_dense_gradient_is_skipped_by_a_sparse_accumulator(make):
     acc = make.sparse("float32", (2,), on_nonfinite="skip")
     assert gqt.apply_grad(acc, torch.tensor([float("nan"), 0])).status is gq.ApplyStatus.SKIPPED
 
 
 @pytest.mark.parametrize("index", [-1, 2])
-def test_indices_outside_of_a_converted_gradient_are_rejected(make, index):
+def test_out_of_range_indices_in_a_converted_gradient_are_rejected(make, index):
     grad = torch.sparse_coo_tensor([[0], [index]], [1.0], (4, 2), check_invariants=False)
     for acc in (make.sparse("float32", (4, 2)), make.dense("float32", (4, 2))):
         with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="from 0 to 1 in dim 1"):
@@ -71,7 +71,7 @@ def test_indices_outside_of_a_converted_gradient_are_rejected(make, index):
 
 
 @pytest.mark.parametrize(("reduction", "first", "others"), [("MEAN", 8, 1), ("MEAN_BY_COUNT", 1, 7 / 8), ("SUM", 8, 7)])
-def test_micro_batches_take_every_layout_in_turn(reduction, first, others):
+def test_micro_batches_accept_alternating_layouts(reduction, first, others):
     weight = torch.nn.Parameter(torch.zeros(4, 2))
     micro_batches = gqt.MicroBatchAccumulator([weight], 8, reduction_type=reduction)
     only_first = torch.sparse_coo_tensor([[0]], [[8.0, 8.0]], (4, 2))
@@ -85,7 +85,7 @@ def test_micro_batches_take_every_layout_in_turn(reduction, first, others):
 
 
 @pytest.mark.parametrize("set_to_none", [True, False])
-def test_micro_batches_of_gather(set_to_none):
+def test_micro_batches_accept_sparse_gradients_from_gather(set_to_none):
     weight = torch.nn.Parameter(torch.zeros(3, 2))
     optimizer = torch.optim.SGD([weight], lr=1.0)
     micro_batches = gqt.MicroBatchAccumulator([weight], 2)
@@ -119,7 +119,9 @@ def test_micro_batches_are_weighted_by_their_tokens():
         table.weight.grad = scale.grad = None
         for ids in map(torch.tensor, batches):
             mask = ids >= 0
-            ((table(ids.clamp(min=0))[:, 0] * scale * mask).sum() / mask.sum()).backward()  # NaN without tokens
+            (
+                (table(ids.clamp(min=0))[:, 0] * scale * mask).sum() / mask.sum()
+            ).backward()  # The loss is NaN without tokens.
             done = micro_batches.step(weight=mask.sum())
         assert done
         return table.weight.grad.to_dense().ravel().tolist(), scale.grad.item()
@@ -129,7 +131,7 @@ def test_micro_batches_are_weighted_by_their_tokens():
     assert micro_batches.num_skipped == 0
 
 
-def test_a_weight_may_be_any_tensor_without_dimensions(make):
+def test_weight_can_be_any_scalar_tensor(make):
     acc = make.dense("float32", (), reduction_type="MEAN_BY_WEIGHT")
     weights = torch.tensor(1), torch.tensor(1.0, dtype=torch.bfloat16), torch.nn.Parameter(torch.tensor(2.0))
     for value, weight in zip((4.0, 8.0, 2.0), weights, strict=True):
@@ -153,7 +155,7 @@ WRAPPERS = {
 
 @pytest.mark.parametrize("wrapper", WRAPPERS)
 @pytest.mark.parametrize("specs_of_wrapper", [False, True])
-def test_names_may_differ_by_wrappers(wrapper, specs_of_wrapper):
+def test_parameter_names_may_differ_by_wrapper_prefixes(wrapper, specs_of_wrapper):
     model = torch.nn.ModuleDict({"table": table_of(1.0, 2.0), "module": wrapped(table_of(3.0, 4.0), "table")})
     model["frozen"] = table_of(0.0).requires_grad_(False)
     one, other = (WRAPPERS[wrapper](model), model)[:: 1 if specs_of_wrapper else -1]
@@ -172,7 +174,7 @@ def test_names_may_differ_by_wrappers(wrapper, specs_of_wrapper):
         assert list(sync.params) == list(group.members)
 
 
-def test_a_prefix_that_is_no_wrapper_is_rejected():
+def test_prefix_other_than_a_wrappers_is_rejected():
     table = table_of(1.0)
     group = gq.AccumulatorGroup(gqt.module_specs(wrapped(table, "student")))
     table(torch.tensor([0])).sum().backward()

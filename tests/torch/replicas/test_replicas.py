@@ -1,4 +1,4 @@
-"""Replicas of an ordinary model train `Parameters` as PyTorch trains the model, with one lookup a step."""
+"""Replicas of an ordinary model train `Parameters` as PyTorch trains the model, with one lookup per step."""
 
 import copy
 import gc
@@ -20,12 +20,12 @@ STEPS = 4
 
 
 class Model(nn.Module):
-    """Has one of everything that models do with their parameters."""
+    """A model with shared, frozen, unused and tied parameters, and bags of every mode."""
 
     def __init__(self):
         super().__init__()
         torch.manual_seed(0)
-        self.user = nn.Embedding(30, 4, padding_idx=0, sparse=True)  # is called twice
+        self.user = nn.Embedding(30, 4, padding_idx=0, sparse=True)  # `forward` calls this table twice.
         self.bags = nn.ModuleList(nn.EmbeddingBag(30, 4, mode=m, sparse=m != "max") for m in ("sum", "mean", "max"))
         self.history = nn.EmbeddingBag(30, 4, padding_idx=0, sparse=True)
         self.history.weight = self.user.weight
@@ -67,7 +67,7 @@ def assert_same(model, other):
 
 @pytest.fixture
 def lookups(monkeypatch):
-    """The ids of all lookups, by member."""
+    """The ids of each lookup, by member."""
     calls, lookup = [], gq.Parameters.lookup
     monkeypatch.setattr(gq.Parameters, "lookup", lambda self, ids: calls.append(ids) or lookup(self, ids))
     return calls
@@ -87,7 +87,7 @@ def test_two_workers_train_as_pytorch_does_in_one_process(target, run_thread):
                 if index:
                     with gqt.fetch(replica, replica.tables(ids)):
                         replica(ids).backward()
-                else:  # micro-batches, and a lookup for each call
+                else:  # This worker uses micro-batches, with one lookup per call.
                     sum(replica(part) for part in ids.chunk(3)[:2]).div(3).backward()
                     replica(ids.chunk(3)[2]).div(3).backward()
                 if step < STEPS:
@@ -109,14 +109,14 @@ def test_two_workers_train_as_pytorch_does_in_one_process(target, run_thread):
     assert_same(model, trained_by_pytorch())
 
 
-def test_members_are_the_tables_and_what_is_trained():
+def test_group_members_are_the_tables_and_the_trainable_parameters():
     group, _ = gqt.make_parameters(Model(), SGD)
     sparse = [name for name, spec in group.members.items() if isinstance(spec, gq.SparseSpec)]
     assert sparse == [f"{path}.weight" for path in ("user", "bags.0", "bags.1", "bags.2", "frozen", "unused")]
     assert group.members.keys() - sparse == {"temperature", "word.weight", "head.bias", "layer.weight"}
 
 
-def test_fetch_is_the_only_lookup_and_has_each_id_once(lookups):
+def test_fetch_makes_one_lookup_with_unique_ids(lookups):
     model, ids = Model(), batch(0)
     replica = gqt.make_replica(model, gqt.make_parameters(model, SGD)[1])
     lookups.clear()
@@ -125,11 +125,11 @@ def test_fetch_is_the_only_lookup_and_has_each_id_once(lookups):
         (lookup,) = lookups
         assert lookup["user.weight"].tolist() == ids.unique().tolist()
         others = torch.arange(30)
-        assert torch.equal(replica.frozen(others), model.frozen(others))  # more than were fetched
+        assert torch.equal(replica.frozen(others), model.frozen(others))  # Some of these ids were not fetched.
         assert len(lookups) == 2
 
 
-def test_replica_follows_the_parameters_whatever_became_of_the_step_before():
+def test_replica_reads_current_values_after_errors_inference_and_freezing():
     model, ids = small(), tensor([1, 2])
     group, params = gqt.make_parameters(model, SGD)
     replica, other = gqt.make_replica(model, params), gqt.make_replica(model, params)
@@ -175,7 +175,7 @@ def test_gradient_of_an_earlier_step_or_of_an_ordinary_parameter_is_rejected():
 
 
 @pytest.mark.ray
-def test_ray_tasks_train_a_table_that_only_the_shards_hold(ray_cluster):
+def test_ray_task_trains_a_table_that_exists_only_on_the_shards(ray_cluster):
     @ray_cluster.remote
     def work(sync, replica):
         with sync.worker(0) as worker:
@@ -198,7 +198,7 @@ def test_ray_tasks_train_a_table_that_only_the_shards_hold(ray_cluster):
     assert model(torch.arange(4))[:, 0].tolist() == pytest.approx([0, 1, 2, 3], abs=0.05)
 
 
-def test_part_that_is_called_on_its_own_has_the_current_values_and_a_whole_call_looks_up_once(monkeypatch):
+def test_submodule_call_reads_current_values_and_a_full_call_looks_up_once(monkeypatch):
     model = nn.Sequential(nn.Sequential(nn.Linear(1, 1), nn.Linear(1, 1)), nn.Linear(1, 1))
     _, params = gqt.make_parameters(model, SGD)
     replica, lookups, lookup = copy.deepcopy(gqt.make_replica(model, params)), [], params.lookup
@@ -215,13 +215,13 @@ def test_part_that_is_called_on_its_own_has_the_current_values_and_a_whole_call_
     assert len(lookups) == 1
 
 
-def test_recurrent_model_on_meta_gets_the_values():
+def test_load_parameters_fills_a_recurrent_model_on_meta():
     model, empty, x = nn.GRU(2, 2), nn.GRU(2, 2, device="meta"), torch.ones(3, 2)
     gqt.load_parameters(empty, gqt.make_parameters(model, SGD)[1])
     assert torch.equal(empty(x)[0], model(x)[0])
 
 
-def test_gradient_that_was_rejected_by_an_error_can_be_submitted_again():
+def test_gradient_can_be_submitted_again_after_an_error():
     group, params = gqt.make_parameters(small(), SGD)
     replica = gqt.make_replica(small(), params)
     replica(tensor([1])).sum().backward()
@@ -239,7 +239,7 @@ def test_ordinary_model_submits_all_its_gradients():
     assert (merged["0.weight"].indices.tolist(), merged["1.bias"].tolist()) == ([1], [2])
 
 
-def test_tables_on_meta_are_drawn_and_come_back_tied(tmp_path):
+def test_meta_tables_are_initialized_and_stay_tied_after_loading(tmp_path):
     def make():
         model = nn.Sequential(nn.Embedding(5000, 2, padding_idx=3, device="meta"), nn.Linear(2, 1))
         model.tied = nn.EmbeddingBag(5000, 2, device="meta")
@@ -268,7 +268,7 @@ def test_replica_holds_no_table_and_needs_no_values(server):
         assert torch.equal(pickle.loads(data)(ids), model(ids))
 
 
-def test_buffers_are_each_replicas_own_and_can_be_taken_back():
+def test_replica_has_its_own_buffers_and_the_model_can_load_them():
     model = small().append(nn.BatchNorm1d(1))
     replica, alone = gqt.make_replica(model, gqt.make_parameters(model, SGD)[1]), copy.deepcopy(model)
     for one in replica, alone:
@@ -357,14 +357,14 @@ def test_bad_input_is_rejected(message):
         BAD[message](params, gqt.make_replica(small(), params))
 
 
-def test_rejected_parameters_leave_no_group():
+def test_failed_make_parameters_leaves_no_group():
     with pytest.raises(gq.InvalidArgumentError, match="optimizer") as kept:
         gqt.make_parameters(small(), "SGD", shared_name="refused")
     with gq.AccumulatorGroup({"other": gq.DenseSpec("float32", (1,))}, "refused") as group:
         assert list(group.members) == ["other"], kept
 
 
-def test_parameters_whose_padding_row_was_only_set_to_zero_are_not_saved(tmp_path):
+def test_zeroing_the_padding_row_does_not_trigger_a_save(tmp_path):
     model = torch.nn.Embedding(5, 2, padding_idx=1, device="meta")
     _, params = gqt.make_parameters(model, gq.optim.SGD(), checkpoint=tmp_path)
     params.close()
@@ -372,7 +372,7 @@ def test_parameters_whose_padding_row_was_only_set_to_zero_are_not_saved(tmp_pat
 
 
 def pretrained(**options):
-    """Return the group and the parameters of a keyed table whose one row is 10."""
+    """Return the group and the parameters of a keyed table with a single row, whose value is 10."""
     return gqt.make_parameters(gqt.KeyedEmbedding.from_pretrained([7], [[10.0]], freeze=False), SGD, **options)
 
 
@@ -382,7 +382,7 @@ def subtract_one(group, params):
 
 
 @pytest.mark.linux
-def test_resume_right_after_a_drop_keeps_the_trained_rows(target, tmp_path, late_saves):
+def test_resume_right_after_dropping_the_handles_keeps_the_trained_rows(target, tmp_path, late_saves):
     subtract_one(*pretrained(checkpoint=tmp_path, target=target))
     gc.collect()
     group, params = pretrained(checkpoint=tmp_path, target=target)
@@ -392,7 +392,7 @@ def test_resume_right_after_a_drop_keeps_the_trained_rows(target, tmp_path, late
 
 @pytest.mark.ray
 @pytest.mark.parametrize("is_trained", [True, False])
-def test_chief_that_attaches_assigns_the_models_rows_only_before_the_first_update(ray_pool, is_trained):
+def test_attaching_chief_assigns_pretrained_rows_only_before_the_first_update(ray_pool, is_trained):
     options = {"target": "ray", "shared_name": f"attached-{is_trained}"}
     with ray_pool.used():
         first_group, first = pretrained(**options)
@@ -400,13 +400,13 @@ def test_chief_that_attaches_assigns_the_models_rows_only_before_the_first_updat
             if is_trained:
                 subtract_one(first_group, first)
             else:
-                first.remove("weight", [7])  # As if that chief had died before it assigned the row.
+                first.remove("weight", [7])  # Simulate a chief that died before it assigned the row.
             group, params = pretrained(**options)
             with group, params:
                 assert params.lookup({"weight": [7]})["weight"].item() == (9 if is_trained else 10)
 
 
-def test_layer_that_was_frozen_at_first_is_rejected_as_such_and_the_advice_works():
+def test_initially_frozen_layer_is_rejected_and_the_suggested_fix_works():
     model = nn.Sequential(nn.Linear(1, 1).requires_grad_(False), nn.Linear(1, 1))
     group, params = gqt.make_parameters(model, SGD)
     replica = gqt.make_replica(model, params).requires_grad_()

@@ -1,4 +1,4 @@
-"""The cores of the workers, when OpenMP has bound the chief to one."""
+"""The CPU affinity of workers when OpenMP has bound the chief to one core."""
 
 import os
 import subprocess

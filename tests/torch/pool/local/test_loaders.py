@@ -1,4 +1,4 @@
-"""A `DataLoader`'s forked workers read the parameters and tables of the process that trains."""
+"""A `DataLoader`'s forked workers can read the parameters and tables of the training process."""
 
 import contextlib
 import copy
@@ -27,7 +27,7 @@ IDS = torch.arange(8)
 
 
 def in_worker(**functions):
-    """Fork a persistent worker now. The returned call has it run one of the functions, as an epoch."""
+    """Fork a persistent loader worker. Return a function that runs one of `functions` in it, as one epoch."""
     names = []
     loader = data.DataLoader(
         {name: name for name in functions},
@@ -57,7 +57,7 @@ def test_workers_read_a_view_of_a_large_table_and_a_small_frozen_table():
 
 @pytest.mark.parametrize(("num_bytes", "seen"), [(640, 1), (20 * MIB, 2)], ids=["copy", "live"])
 @pytest.mark.parametrize("keeps_view", [False, True])
-def test_persistent_worker_writes_only_its_own_rows_and_outlives_the_pool(num_bytes, seen, keeps_view):
+def test_persistent_worker_keeps_its_writes_private_and_outlives_the_pool(num_bytes, seen, keeps_view):
     with gqt.WorkerPool(model := ones(num_bytes), 0):
         kept = model.state_dict(keep_vars=not keeps_view)
         ask = in_worker(read=lambda: span(model.weight), write=lambda: span(model.weight.data[0].fill_(7)))
@@ -66,7 +66,7 @@ def test_persistent_worker_writes_only_its_own_rows_and_outlives_the_pool(num_by
     assert (ask("read"), span(kept["weight"])) == ((seen, 7), (2, 2))
 
 
-def test_worker_keeps_values_that_the_parent_has_replaced_before_or_after_the_fork():
+def test_worker_keeps_old_values_when_the_parent_replaces_a_parameter():
     def replace():
         history.append(model.weight.data)
         model.weight.data = model.weight.data + 1
@@ -83,7 +83,7 @@ def test_worker_keeps_values_that_the_parent_has_replaced_before_or_after_the_fo
 
 
 @pytest.mark.skipif("asan" in os.environ.get("LD_PRELOAD", ""), reason="the sanitizer has memory of its own")
-def test_neither_the_fork_nor_closing_after_the_workers_end_needs_a_second_table():
+def test_fork_and_close_after_the_workers_exit_do_not_duplicate_the_table():
     with gqt.WorkerPool(model := ones(48 * MIB), 0) as pool:
         before = resident("Anon")
         [(seen, after)] = data.DataLoader([0], collate_fn=lambda _: (span(model.weight), resident("Anon")), **FORK)
@@ -101,7 +101,7 @@ def train(pool, optimizer, batches):
 
 
 @pytest.mark.parametrize("has_pool", [False, True])
-def test_worker_follows_a_keyed_table_that_grows_and_evicts(has_pool):
+def test_worker_sees_a_keyed_table_grow_and_evict(has_pool):
     def write():
         with pytest.raises(gq.ClosedError) as raised:
             model.assign(IDS, torch.zeros(8, 2))
@@ -139,7 +139,7 @@ def test_worker_looks_up_the_current_rows_of_a_sparsified_table(num_steps_before
         train(pool, optimizer, IDS[:num_steps_before, None])
         ask = in_worker(read=read)
         for _ in range(2):
-            optimizer.load_state_dict(copy.deepcopy(optimizer.state_dict()))  # The moments move elsewhere.
+            optimizer.load_state_dict(copy.deepcopy(optimizer.state_dict()))  # This reallocates the moments.
             assert ask("read") == read()
             train(pool, optimizer, IDS[:, None])
             assert ask("read") == read()
@@ -147,7 +147,7 @@ def test_worker_looks_up_the_current_rows_of_a_sparsified_table(num_steps_before
     assert ask("read") == read()
 
 
-def test_child_that_uses_all_of_a_sparsified_table_has_its_own_and_disturbs_nobody():
+def test_child_gets_a_private_copy_when_it_reads_a_whole_sparsified_table():
     def read_all():
         return model.weight.clone()[IDS].tolist()
 
@@ -170,7 +170,7 @@ def test_child_that_uses_all_of_a_sparsified_table_has_its_own_and_disturbs_nobo
         assert ask("all") == rows
 
 
-def test_worker_that_has_sent_a_view_of_a_sparsified_table_continues_with_its_copy():
+def test_worker_keeps_its_copy_after_sending_a_view_of_a_sparsified_table():
     model, optimizer = sparsified()
     with gqt.WorkerPool(model, 0) as pool:
         ask = in_worker(view=lambda: model.weight.data[:2], read=lambda: (span(model(IDS)), span(model.weight)))
@@ -179,7 +179,7 @@ def test_worker_that_has_sent_a_view_of_a_sparsified_table_continues_with_its_co
         assert ask("read") == ((1, 1), (1, 1))
 
 
-def test_worker_never_sees_rows_while_they_are_brought_up_to_date():
+def test_worker_never_sees_partially_updated_rows():
     def read(_):
         return {tuple(model(IDS)[:, 0].tolist()) for _ in range(200)}
 

@@ -1,4 +1,4 @@
-"""The memory and the threads that a pool takes. With sparse gradients, none grows with the table or the steps."""
+"""A pool's memory and threads. With sparse gradients, neither grows with the table or the number of steps."""
 
 import os
 import platform
@@ -24,7 +24,7 @@ DIM, BATCH_SIZE, MIB = 16, 4096, 1 << 20
 
 
 def resident(kind):
-    """Return this process's bytes in memory: its own are "Anon", and shared ones "Shmem"."""
+    """Return this process's resident bytes of one kind: "Anon" for private memory, or "Shmem" for shared memory."""
     return 1024 * int(re.search(rf"Rss{kind}:\s*(\d+)", Path("/proc/self/status").read_text())[1])
 
 
@@ -34,14 +34,14 @@ def loss_of(model, ids):
 
 @pytest.fixture(scope="module")
 def workers(by_value):
-    """One pool for all tests, each of which puts its own table into the model."""
+    """One pool for all tests. Each test puts its own table into the model."""
     with gq.torch.WorkerPool(model := torch.nn.Module(), 1, batches_per_step=2) as pool:
         yield model, pool
 
 
 @pytest.fixture
 def train(workers):
-    """Return a function that trains a new table, and returns the bytes of the worker and the chief at each step."""
+    """Return a function that trains a new table and returns the worker's and the chief's memory use at each step."""
     model, pool = workers
 
     def train(num_rows, num_steps):
@@ -58,7 +58,7 @@ def train(workers):
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="other allocators have other settings")
-def test_memory_that_a_batch_frees_expect_the_next_to_use_it_without_page_faults(workers):
+def test_next_batch_reuses_freed_memory_without_page_faults(workers):
     def count_faults(model, batch):
         before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
         activations = [bytearray(MIB) for _ in range(16)]
@@ -69,10 +69,10 @@ def test_memory_that_a_batch_frees_expect_the_next_to_use_it_without_page_faults
     model, pool = workers
     model.table = torch.nn.Embedding(1, 1)
     faults_per_mib = [step.outputs[0] for step in pool.backward(count_faults, range(10), timeout=TIMEOUT)]
-    assert max(faults_per_mib[2:]) < 32  # of 256 pages
+    assert max(faults_per_mib[2:]) < 32  # One MiB has 256 pages.
 
 
-def test_threads_of_a_worker_when_it_merges_a_gradient_expect_only_its_share_of_the_cores(workers):
+def test_worker_merges_gradients_with_only_its_share_of_the_cores(workers):
     def count_threads(model, ids):
         return model.table(ids).sum(), len(os.listdir("/proc/self/task"))
 
@@ -82,13 +82,13 @@ def test_threads_of_a_worker_when_it_merges_a_gradient_expect_only_its_share_of_
     assert step.outputs[1] <= max(len(os.sched_getaffinity(0)) // 2, 1)
 
 
-def test_memory_of_a_worker_when_the_table_has_64_mib_more_expect_the_same(train):
+def test_worker_memory_does_not_grow_with_the_table(train):
     small, large = (train(num_rows, 5)[-1]["worker"] for num_rows in (10_000, 10_000 + 64 * MIB // (4 * DIM)))
     assert large - small < 8 * MIB
 
 
-def test_memory_when_steps_continue_expect_no_growth(train):
-    sizes = train(10_000, 200)  # to keep even the batches would take 9 MiB in the last 150 steps
+def test_memory_does_not_grow_with_the_number_of_steps(train):
+    sizes = train(10_000, 200)  # Leaking only the batches would add 9 MiB in the last 150 steps.
     for whose in sizes[0]:
         early, late = ([one[whose] for one in part] for part in (sizes[30:50], sizes[-20:]))
         assert min(late) - max(early) < 3 * MIB, whose

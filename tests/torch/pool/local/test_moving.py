@@ -1,4 +1,4 @@
-"""Parameters on their way into shared memory and out of it, and in a forked child."""
+"""Moving parameters into and out of shared memory, and using them in a forked child."""
 
 import contextlib
 import multiprocessing
@@ -38,7 +38,7 @@ def loss_of(model, row):
 
 @contextlib.contextmanager
 def forked(function):
-    """Fork now. The yielded call has the child run the function, and returns its result or its error's text."""
+    """Fork, and yield a callable that runs `function` in the child and returns its result or error message."""
     fork = multiprocessing.get_context("fork")
     ours, theirs = fork.Pipe()
 
@@ -78,7 +78,7 @@ def test_each_child_keeps_the_values_from_the_time_of_its_fork(num_bytes):
                 assert (first(), second(), span(model.weight)) == ((1, 1), (1, 2), (3, 3))
 
 
-def test_child_writes_only_its_own_parameters():
+def test_writes_in_a_child_do_not_reach_the_parent():
     def load():
         model.load_state_dict({"weight": torch.zeros(10, 16)})
         return span(model.weight)
@@ -106,7 +106,7 @@ def test_child_reads_a_keyed_table_only_until_the_parent_changes_it():
 
 
 def growth(call):
-    """Return a call's result, and by how much this process's memory grew, as seen after each function in it."""
+    """Return a call's result and this process's peak memory growth, sampled whenever a function of the pool returns."""
     sizes = [resident("Anon") + resident("Shmem")]
 
     def note(frame, event, argument):
@@ -122,7 +122,7 @@ def growth(call):
 
 @pytest.mark.skipif("asan" in os.environ.get("LD_PRELOAD", ""), reason="the sanitizer has memory of its own")
 @pytest.mark.parametrize("keeps_view", [False, True])
-def test_opening_and_closing_need_no_second_table(keeps_view):
+def test_opening_and_closing_do_not_duplicate_the_table(keeps_view):
     model = ones(48 * MIB + 64)
     files = shared_files()
     pool, opening = growth(lambda: gq.torch.WorkerPool(model, 0))
@@ -146,7 +146,7 @@ def test_opening_and_closing_need_no_second_table(keeps_view):
     ],
     ids=["view", "array", "storage"],
 )
-def test_memory_that_others_hold_keeps_its_values(keep, as_tensor):
+def test_views_of_a_parameter_keep_their_values_after_close(keep, as_tensor):
     model = ones(MIB)
     before = keep(model.weight)
     with gq.torch.WorkerPool(model, 0):
@@ -161,7 +161,7 @@ def test_array_that_shares_its_memory_with_a_parameter_keeps_its_values():
 
 
 @pytest.mark.parametrize(("num_bytes", "num_steps"), [(64, 60), (9 * MIB, 6)])
-def test_replaced_values_that_are_kept_hold_no_descriptors(num_bytes, num_steps):
+def test_kept_old_parameter_values_hold_no_file_descriptors(num_bytes, num_steps):
     history = []
     files = shared_files()
     with gq.torch.WorkerPool(model := ones(num_bytes), 0) as pool:

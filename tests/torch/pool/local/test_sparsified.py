@@ -1,4 +1,4 @@
-"""A sparsified model in a pool: PyTorch's result, rows that wait, and the same bits for any number of workers."""
+"""A sparsified model in a pool matches PyTorch, defers updates, and is deterministic for any number of workers."""
 
 import copy
 import os
@@ -85,7 +85,7 @@ def test_result_matches_pytorch_and_is_bitwise_identical_across_workers_and_resu
     torch.testing.assert_close(resumed[0].state_dict(), model.state_dict(), rtol=0, atol=0)
 
 
-def test_updates_are_deferred_before_and_after_a_pool_and_a_write_to_a_workers_copy_is_rejected():
+def test_updates_stay_deferred_around_a_pool_and_writes_by_workers_are_rejected():
     def alone(model, optimizer):
         for batch in BATCHES[:3]:
             optimizer.zero_grad()
@@ -106,7 +106,7 @@ def test_updates_are_deferred_before_and_after_a_pool_and_a_write_to_a_workers_c
 
 
 @pytest.mark.parametrize("then", ["nothing", "replaced", "shared"])
-def test_updates_are_deferred_again_once_a_state_dict_that_outlived_the_pool_is_gone(then):
+def test_updates_are_deferred_again_after_a_state_dict_from_the_pool_is_freed(then):
     def train_both():
         train(PlainLoop(plain[0], 2), *plain)
         return train(PlainLoop(model, 2), model, optimizer)

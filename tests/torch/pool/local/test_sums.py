@@ -1,4 +1,4 @@
-"""The way of gradients through shared memory: its bits, and workers that are late, hang or die as they write."""
+"""Summing gradients through shared memory: exact results, and writers that are late, hang or die."""
 
 import contextlib
 import mmap
@@ -36,7 +36,7 @@ def sparse(ids, rows):
 
 @contextlib.contextmanager
 def hanging_writer(slots, slot):
-    """Have another process hold a slot's lock, and kill it in the end."""
+    """Make another process hold a slot's lock, and kill that process on exit."""
     code = f"import fcntl; fcntl.lockf({slots._descriptor}, fcntl.LOCK_EX, 1, {slot}); print(flush=True); input()"
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen([sys.executable, "-Sc", code], pass_fds=[slots._descriptor], **pipes) as process:
@@ -47,7 +47,7 @@ def hanging_writer(slots, slot):
             process.kill()
 
 
-def test_slots_when_a_batch_is_repeated_or_late_expect_the_first_of_the_latest_step():
+def test_slot_ignores_repeated_and_late_writes():
     slots = Slots.create(2)
     assert [put(slots, 2, 10), put(slots, 2, 11), put(slots, 1, 12)] == [None] * 3
     assert list(slots.get(1, 2)) == [10, 10]
@@ -55,7 +55,7 @@ def test_slots_when_a_batch_is_repeated_or_late_expect_the_first_of_the_latest_s
     assert list(slots.get(1, 3)) == [13] * 100_000
 
 
-def test_slots_when_a_writer_fails_hangs_or_dies_expect_that_the_next_gets_through():
+def test_slot_stays_usable_after_a_writer_fails_hangs_or_dies():
     slots = Slots.create(2)
     with pytest.raises(ZeroDivisionError):
         slots.put(1, 1, 2, lambda memory: 1 / 0)
@@ -65,7 +65,7 @@ def test_slots_when_a_writer_fails_hangs_or_dies_expect_that_the_next_gets_throu
     assert list(slots.get(1, 1)) == [11, 11]
 
 
-def test_slots_when_the_size_of_files_is_limited_expect_what_is_too_large_in_the_answer(monkeypatch):
+def test_put_returns_data_that_exceeds_the_file_size_limit(monkeypatch):
     monkeypatch.setattr(resource, "getrlimit", lambda _: (2 * mmap.PAGESIZE, -1))
     slots = Slots.create(2)
     assert put(slots, 1, 10) is None
@@ -102,7 +102,7 @@ def test_sums_are_bitwise_identical_to_an_accumulators_and_own_their_memory():
 
 
 @pytest.mark.parametrize("bad", [-1, 50])
-def test_sums_when_an_id_is_outside_the_table_expect_an_error(bad):
+def test_sums_reject_an_id_outside_the_table(bad):
     sums = SharedSums(Slots.create(1), SPECS, 1)
     with pytest.raises(gq.InvalidArgumentError, match=f"table: .*{bad}"):
         sums.offer({"table": sparse(torch.tensor([bad]), torch.ones(1, 3))}, Task((0, 0, 0), 1, 1.0, b""))

@@ -1,6 +1,6 @@
-"""Trains one model with one shard and with three, the second time while a worker's node dies, and prints both results.
+"""Train a model on one shard, then on three shards while a worker's node dies, and print both results.
 
-``python -m tests.torch.pool.ray.pool_on_raylets``: a program of its own, as it starts several raylets.
+Run it as ``python -m tests.torch.pool.ray.pool_on_raylets``. It is a separate program because it starts raylets.
 """
 
 import hashlib
@@ -20,7 +20,7 @@ from gradquorum.targets.ray.local_cluster import confined
 from tests.targets.ray.chaos import FAST_HEALTH_CHECKS, node_of, patiently
 
 FIRST = {}
-"""What a worker saw in its first batch."""
+"""The pid of the worker's raylet at the worker's first batch."""
 
 
 def loss_of(model, ids):
@@ -48,10 +48,11 @@ def train(num_shards, num_workers, after_step):
 
 
 def check_placement(other):
-    """Coordinators start beside their maker, and shards take turns."""
+    """Check that a coordinator starts on its creator's node, and that its shards are spread over the nodes."""
     here = ray.get_runtime_context().get_node_id()
     there = NodeAffinitySchedulingStrategy(other, soft=False)
-    ray.get(ray.remote(num_cpus=0, scheduling_strategy=there)(lambda: None).remote())  # our raylet knows the other now
+    # Running a task there makes our raylet aware of the other node.
+    ray.get(ray.remote(num_cpus=0, scheduling_strategy=there)(lambda: None).remote())
     for name in ("a", None, "b"):
         with gq.SparseConditionalAccumulator("float32", shared_name=name, target=Target(2)) as acc:
             client = acc._target.client

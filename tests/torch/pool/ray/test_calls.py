@@ -1,4 +1,7 @@
-"""Lookups and offers are joined, and that changes nothing else. The worker runs in this process, to count its calls."""
+"""Lookups and gradient submissions are batched, which does not change the result.
+
+The worker runs in this process, so that the tests can count its calls.
+"""
 
 import itertools
 import math
@@ -53,7 +56,7 @@ def train(loss_of, batches, batches_per_step=4, **options):
 
 
 @pytest.mark.parametrize("batches_per_step", [1, 4])
-def test_batches_of_a_model_with_eight_tables_make_one_lookup_call_to_each_shard(monkeypatch, batches_per_step):
+def test_step_with_eight_tables_makes_one_lookup_call_per_shard(monkeypatch, batches_per_step):
     made = Counter()
 
     def count(caller, method, *arguments, submit=Caller.submit):
@@ -68,7 +71,7 @@ def test_batches_of_a_model_with_eight_tables_make_one_lookup_call_to_each_shard
     assert by_step[1:] == [{"lookup": 2, "put": 2, "offer": 1, "update": 1}] * 2
 
 
-def test_wrong_guesses_changed_state_and_a_lost_answer_leave_the_result_bitwise_identical(monkeypatch):
+def test_result_is_bitwise_identical_despite_mispredictions_state_changes_and_lost_replies(monkeypatch):
     def loss_of(model, batch):
         number, ids = batch
         if number == 5:
@@ -97,13 +100,13 @@ class Unreadable:
 
 
 @pytest.mark.parametrize(("bad", "error"), [(BATCHES[0] + 500, gq.InvalidArgumentError), (Unreadable(), ValueError)])
-def test_error_names_its_own_batch_among_those_of_a_request(bad, error, monkeypatch):
+def test_error_names_the_failing_batch_of_a_request(bad, error, monkeypatch):
     monkeypatch.setattr("gradquorum.torch.pool.chief.Backward.unpack", lambda work, batch: None)
     with pytest.raises(error, match=r"for batch 6 \(step 1, slot 2\)"):
         list(train(Model.forward, [*BATCHES[:6], bad, BATCHES[7]]))
 
 
-def test_timeout_names_all_batches_of_the_request_that_is_late(monkeypatch):
+def test_timeout_names_all_batches_of_the_late_request(monkeypatch):
     monkeypatch.setattr("gradquorum.pool.dispatcher.monotonic", itertools.count().__next__)
     steps = train(Model.forward, BATCHES, timeout=1000)
     next(steps)

@@ -1,4 +1,4 @@
-"""What is learned from one batch gives the ids of another, for the ways in which models take ids from batches."""
+"""Id sources that are learned from one batch predict the ids of another, for common ways of indexing a batch."""
 
 from collections import UserDict
 from types import SimpleNamespace

@@ -65,7 +65,7 @@ with gq.torch.WorkerPool(
 """
 
 
-def test_program_on_the_page_trains_with_the_change_for_ray(ray_cluster, capsys):
+def test_documented_pool_example_trains_on_ray(ray_cluster, capsys):
     before, after = sides_of(block("pool-on-ray"))
     assert block("pool").count(before) == 1
     exec(block("pool").replace(before, after), {"__name__": "__main__"})
@@ -84,7 +84,7 @@ def test_program_that_saves_gathered_tables_resumes(ray_cluster, ray_pool, tmp_p
     monkeypatch.setattr(os, "replace", replace_and_die)
     with pytest.raises(KeyboardInterrupt):
         exec(program, {"__name__": "__main__"})
-    with ray_pool.used():  # no new actors: they take seconds to start
+    with ray_pool.used():  # This avoids new actors, which take seconds to start.
         exec(program.replace("num_workers=NUM_NODES", "num_workers=0"), names := {"__name__": "__main__"})
     epochs, losses = zip(*re.findall(r"epoch (\d): loss (.*)", capsys.readouterr().out), strict=True)
     assert epochs == ("0", "1", "2", "3") and float(losses[3]) < min(float(losses[2]), 0.05)
@@ -92,7 +92,7 @@ def test_program_that_saves_gathered_tables_resumes(ray_cluster, ray_pool, tmp_p
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_model_of_pytorch_geometric_trains_as_in_one_process(ray_cluster):
+def test_pytorch_geometric_model_trains_as_in_one_process(ray_cluster):
     models = pytest.importorskip("tests.torch.pool.geometric").layers()
     triples = list(
         torch.randint(5, (7, 3, 16), generator=torch.Generator().manual_seed(0)) * torch.tensor([[6], [1], [5]])
@@ -109,14 +109,14 @@ def test_model_of_pytorch_geometric_trains_as_in_one_process(ray_cluster):
 
     def make():
         torch.manual_seed(0)
-        model = models.ComplEx(30, 5, 4, sparse=True).double()  # two tables are sparse, and two are not
+        model = models.ComplEx(30, 5, 4, sparse=True).double()  # Two tables are sparse, and two are dense.
         return model, torch.optim.Adagrad(model.parameters(), 0.1)
 
     plain, (model, optimizer) = make(), make()
     expected = train(*plain, PlainLoop(plain[0], 2))
     with gqt.WorkerPool(model, 1, batches_per_step=2, target="ray", optimizer=optimizer) as pool:
         assert train(model, optimizer, pool) == expected
-        # The chief does not wait for an update, so a worker must know of it.
+        # The chief does not wait for an update to finish, so the worker must receive the update's stamp.
         name = pool.parameters._store._client.shared_name
         [step] = pool.backward(lambda model, batch: (model.loss(*batch), stamp_seen(name)), triples[:1])
         assert step.outputs == [stamp_seen(name)] != [(0, 0)]
@@ -128,9 +128,9 @@ def test_model_of_pytorch_geometric_trains_as_in_one_process(ray_cluster):
     torch.testing.assert_close(model.state_dict(), plain[0].state_dict(), rtol=1e-9, atol=1e-12)
 
 
-def test_result_is_bitwise_identical_with_more_shards_and_workers_and_a_node_that_dies():
+def test_result_is_bitwise_identical_with_more_shards_more_workers_and_a_dead_node():
     pytest.importorskip("ray")
-    # A token of its own: an earlier `ray.init` here turns authentication on, with a token that the child cannot find.
+    # The child gets its own token: an earlier `ray.init` enables authentication with a token that it cannot find.
     environment = {**os.environ, "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}
     command = [sys.executable, "-m", "tests.torch.pool.ray.pool_on_raylets"]
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=450)
@@ -141,7 +141,7 @@ def test_result_is_bitwise_identical_with_more_shards_and_workers_and_a_node_tha
 
 
 @pytest.mark.parametrize("when", ["before the step", pytest.param("before the batches", marks=pytest.mark.soak)])
-def test_dead_shard_ends_the_loop_and_leaves_a_model_that_can_be_loaded(ray_cluster, when):
+def test_dead_shard_ends_the_loop_and_leaves_the_model_loadable(ray_cluster, when):
     def kill_the_shard():
         [shard] = pool.parameters._store._client.shards
         until_death = shard.keepalive.remote()

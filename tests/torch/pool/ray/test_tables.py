@@ -1,6 +1,6 @@
-"""With its tables on the shards, a pool's loop does what it does in one process, or says why it cannot.
+"""With its tables on Ray shards, a pool's loop behaves as in a single process, or raises an error that says why not.
 
-The workers do not matter here, so there are none.
+These tests do not depend on workers, so the pools have none.
 """
 
 import contextlib
@@ -78,7 +78,7 @@ def call(model, ids):
 
 
 def assert_like_one_process(make_optimizers, body):
-    """Train for a step without a pool and then with one, and compare all that `body` returns, and all state."""
+    """Train with a plain loop and with a pool, and compare the results of `body` and the final state."""
     results = []
     for make_pool in in_one_process, on_ray:
         model = Model()
@@ -109,13 +109,13 @@ OPTIMIZERS = {
 
 
 @pytest.mark.parametrize("kind", OPTIMIZERS)
-def test_optimizer_with_a_scheduler_steps_the_tables_as_in_one_process(kind, monkeypatch):
-    monkeypatch.setattr(reader, "_PIECE_BYTES", 400)  # so that the tables travel in several pieces
+def test_optimizer_with_a_scheduler_updates_tables_as_in_one_process(kind, monkeypatch):
+    monkeypatch.setattr(reader, "_PIECE_BYTES", 400)  # The tables are then sent in several pieces.
     schedulers = []
 
     def make(model):
         optimizer = OPTIMIZERS[kind]([{"params": model.tables()[:1]}, {"params": model.tables()[1:]}])
-        cycle = {"total_steps": 9, "cycle_momentum": "Adam" in kind}  # that changes the betas, too
+        cycle = {"total_steps": 9, "cycle_momentum": "Adam" in kind}  # Cycling the momentum changes the betas.
         schedulers.append(torch.optim.lr_scheduler.OneCycleLR(optimizer, [0.02, 0.05], **cycle))
         return [optimizer, torch.optim.Adam(model.others(), 0.01)]
 
@@ -169,7 +169,7 @@ def saves_before_the_step(pool, model, optimizers, number):
 
 def works_in_the_block(pool, model, optimizers, number):
     with pool.gathered():
-        view = model.item.weight[:3]  # outlives the block
+        view = model.item.weight[:3]  # This view outlives the block.
         model.user.weight.grad *= 0.5
         step_all(optimizers)
         model.user.weight.data = nn.functional.normalize(model.user.weight.data)
@@ -208,7 +208,7 @@ BODIES = [
 
 
 @pytest.mark.parametrize("body", BODIES)
-def test_body_of_the_loop_does_what_it_does_in_one_process(body):
+def test_loop_body_behaves_as_in_one_process(body):
     assert_like_one_process(two_optimizers, body)
 
 
@@ -221,7 +221,7 @@ def zeros():
     return model, torch.optim.SGD(model.parameters(), 1.0)
 
 
-def test_model_that_is_a_table_keeps_its_parameter_and_a_last_gradient():
+def test_bare_embedding_keeps_its_parameter_and_last_gradient_after_close():
     model, optimizer = zeros()
     weight = model.weight
     weight.note = "mine"
@@ -266,7 +266,7 @@ def test_lost_table_cannot_be_saved_until_it_is_loaded(monkeypatch, is_keyed):
         "targets.ray.client.store.ShardStore.close",
     ],
 )
-def test_close_that_was_interrupted_finishes_when_called_again(monkeypatch, place):
+def test_interrupted_close_finishes_when_called_again(monkeypatch, place):
     def interrupted(*args, **options):
         monkeypatch.undo()
         result = pkgutil.resolve_name(f"gradquorum.{place}")(*args, **options)
@@ -287,7 +287,7 @@ def test_close_that_was_interrupted_finishes_when_called_again(monkeypatch, plac
         params.export("weight")
 
 
-def test_gradients_of_a_step_that_failed_never_count():
+def test_gradients_of_a_failed_step_are_discarded():
     model, optimizer = zeros()
     with on_ray(model, optimizer) as pool:
         with pytest.raises(gq.InvalidArgumentError, match="expected ids from 0 to 3"):
@@ -297,7 +297,7 @@ def test_gradients_of_a_step_that_failed_never_count():
     assert model.weight.ravel().tolist() == [0, 0, -0.5, -0.5]
 
 
-def test_other_parameters_travel_when_they_have_changed_and_workers_cannot_change_them():
+def test_dense_parameters_are_sent_only_when_changed_and_are_read_only_in_workers():
     def writes(model, _):
         model.bias.data.add_(1)
         return model.weight.sum()
@@ -316,7 +316,7 @@ def test_other_parameters_travel_when_they_have_changed_and_workers_cannot_chang
             next(iter(pool.backward(writes, [0])))
 
 
-def test_step_makes_no_other_calls_than_these(monkeypatch):
+def test_step_makes_only_the_expected_remote_calls(monkeypatch):
     model, made, submit = Model(), [], calls.Caller.submit
 
     def record(caller, method, *arguments):
@@ -335,7 +335,7 @@ def test_step_makes_no_other_calls_than_these(monkeypatch):
     assert last == ["lookup", "put", "offer"] * 2 + ["update"]
 
 
-def test_uses_of_values_that_are_on_the_shards_are_rejected():
+def test_direct_use_of_a_sharded_table_is_rejected():
     model, optimizer = zeros()
     states = model.state_dict(), optimizer.state_dict()
     uses = [
@@ -394,14 +394,14 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("words", REFUSED)
-def test_table_that_cannot_work_on_the_shards_is_rejected_by_name(words):
+def test_unsupported_table_or_optimizer_is_rejected_with_the_tables_name(words):
     model, _ = zeros()
     with pytest.raises(gq.InvalidArgumentError, match=f"weight: {words}"):
         on_ray(model, REFUSED[words](model))
     assert model.weight.ravel().tolist() == [0] * 4
 
 
-def test_table_that_changes_its_shape_in_the_block_stays_in_the_chief():
+def test_table_resized_inside_gathered_raises_and_stays_in_the_chief():
     model, optimizer = zeros()
     refused = pytest.raises(gq.InvalidArgumentError, match=r"got .* of shape \[5, 1\]")
     with on_ray(model, optimizer) as pool, refused, pool.gathered():
@@ -409,7 +409,7 @@ def test_table_that_changes_its_shape_in_the_block_stays_in_the_chief():
     assert model.weight.ravel().tolist() == [1] * 5
 
 
-def test_table_that_another_layer_shares_stays_in_the_chief():
+def test_table_tied_to_another_layer_stays_in_the_chief():
     model = nn.Sequential(nn.Embedding(4, 2, sparse=True), nn.Linear(2, 4))
     model[1].weight = model[0].weight
     with on_ray(model, None) as pool, pool.gathered():
@@ -418,7 +418,7 @@ def test_table_that_another_layer_shares_stays_in_the_chief():
             assert model[0].weight.grad.all()
 
 
-def test_tables_on_meta_are_drawn_on_the_shards_and_resume_from_there(tmp_path):
+def test_meta_tables_are_initialized_saved_and_resumed_on_the_shards(tmp_path):
     def train(batches, num_shards, *, resumes=False):
         torch.manual_seed(0)
         model = nn.Sequential(nn.Embedding(20, 3, padding_idx=0, device="meta"), nn.Linear(3, 1))
