@@ -81,6 +81,9 @@ class Parameters:
         overlaps an update may mix rows from two steps. With ``staleness="strict"``, a gradient computed from such rows
         is always dropped. Other policies treat it like any stale gradient.
 
+        Ctrl-C and other common signals are delayed during an update, `save` and `load`. So a signal handler never sees
+        a partial update, and may call `save`.
+
     Example:
         >>> import gradquorum as gq
         >>> group = gq.AccumulatorGroup({"emb": gq.SparseSpec("float32", (1000, 2), "MEAN_BY_COUNT")})
@@ -487,5 +490,5 @@ def _check_group(group: object) -> None:
     if not isinstance(group, AccumulatorGroup):
         raise InvalidArgumentError(
             f"group: expected an AccumulatorGroup, got {type(group).__name__}; for a single table, use "
-            f"AccumulatorGroup({'name': SparseSpec(dtype, shape)})"
+            "AccumulatorGroup({'name': SparseSpec(dtype, shape)})"
         )

@@ -81,7 +81,7 @@ def _check_engine() -> str:
     if len(set(results.values())) > 1:
         raise RuntimeError("the engines give different results")
     if "native" not in results:
-        return f"reference, which is slow. For the native one, {how_to_compile()}"
+        return f"reference, which is slow. To build the native engine, {how_to_compile()}"
     return f"native, on {num_cores()} cores"
 
 

@@ -76,6 +76,11 @@ class SyncReplicas:
     To change the quorum while the workers keep running, call `run` on a second `SyncReplicas` for the same group. Do
     not put the second `SyncReplicas` in a ``with`` block, because that would close the group.
 
+    To roll back without `Parameters`, restore your parameters between two calls of `run`. Then call `discard` on the
+    group, followed by `set_global_step` or `load_state_dict`. If `load_state_dict` raises because another gradient has
+    arrived, discard and load again. A gradient that is still being computed from the old parameters may be wrongly
+    accepted.
+
     Args:
         group: an `AccumulatorGroup` or an accumulator. Create it with ``expected_workers=num_workers`` and the same
             `max_per_worker`, so that it knows which workers can still send a gradient.

@@ -58,6 +58,8 @@ class Target:
           block forever, as `ray.get` would.
         * When Ray unpickles an accumulator, it waits up to two seconds for the accumulator to attach to its actors. If
           attaching takes longer, the accumulator's first method call waits for it, and raises if it has failed.
+        * Pass an accumulator as an argument, or get it with `ray.get` or `gradquorum.attach`. Receiving it through
+          ``await reference`` or ``reference.future()`` stalls the process's calls for those two seconds.
     """
 
     __slots__ = ("bounds", "durability", "folder", "lifetime", "num_shards", "resources", "start_timeout")

@@ -88,8 +88,12 @@ def load_checkpoint(
 ) -> Any:
     """Load a checkpoint from `save_checkpoint` in chunks, and return its `extra`.
 
-    All files are verified first, so the model and the optimizer are unchanged after any of the errors below. If a hook
-    or a custom loading method raises, the model and the optimizer are rolled back.
+    All files are verified first, so the model and the optimizer are unchanged after any of the errors below. This
+    function calls `load_state_dict` once, so hooks and `set_extra_state` run as usual. If they raise, the model and the
+    optimizer are restored from a backup in ``TMPDIR``. Ray shards keep their backup in the checkpoint folder.
+
+    A module with a pre-hook or its own ``_load_from_state_dict`` needs twice its memory during the load. Keyed tables,
+    and most tables with ``sparse=True``, are loaded before any hook runs, so a hook cannot rename or skip them.
 
     Args:
         folder: a checkpoint that was saved by a single process, or by a pool with any number of shards.

@@ -76,7 +76,16 @@ class WorkerPool(AbstractPool):
         memory without a second copy. A worker caches up to 256 MB of freed memory; set ``MALLOC_TRIM_THRESHOLD_`` to
         change this limit.
 
-        **DataLoader workers** should only look up rows in a table that `sparsify` has converted. Any other use may give
+        **Forked children.** A fork does not copy shared memory, so a child would see the parameters change as you
+        train. The pool therefore gives the child a snapshot, unless that would take over half of the free memory.
+        Without a snapshot, using a parameter raises `ClosedError`. So does reading a keyed table that the parent has
+        changed since the fork. No forked child can read tables on Ray.
+
+        **DataLoader workers** get a snapshot only if the parameters take at most 16 MiB. They see larger parameters and
+        keyed tables change as you train. For reproducible results, give the loader a `clone()`, or the result of
+        `export_rows()`.
+
+        DataLoader workers should only look up rows in a table that `sparsify` has converted. Any other use may give
         them a private copy that no longer receives updates. If they outlive the pool, closing the pool needs enough
         memory for a second copy of the parameters.
     """
