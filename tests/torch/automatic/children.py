@@ -1,4 +1,4 @@
-"""A program that never names us. It trains in each of the ways that its arguments name."""
+"""A program that never imports gradquorum. Its arguments say in which kinds of process it trains."""
 
 import multiprocessing
 import os
@@ -7,7 +7,7 @@ import sys
 import torch
 
 ROWS = {"here": 100_001, "fork": 100_002, "spawn": 100_003, "forkserver": 100_004, "joblib": 100_005, "small": 100}
-"""The size of its table tells whose report it is."""
+"""Each kind of process has its own table size, which identifies its report."""
 FORK = "fork" if hasattr(os, "fork") else "spawn"
 """Windows cannot fork."""
 
@@ -34,7 +34,7 @@ def main(ways):
     for way in ways:
         if way == "here":
             train(way)
-            in_child(FORK, os.getpid)  # It has not trained, so it has nothing to report.
+            in_child(FORK, os.getpid)  # This child does not train, so it has nothing to report.
         elif way == "small":
             train(way)
             in_child(FORK, train, way)

@@ -1,4 +1,4 @@
-"""The options with which PyTorch tests its own optimizers, valid and invalid, each applied to a table."""
+"""The valid and invalid options from PyTorch's own optimizer tests, each applied to an embedding table."""
 
 import copy
 import functools
@@ -16,7 +16,7 @@ NAMES = "Adam", "AdamW", "Adagrad", "SGD", "SparseAdam"
 
 
 def info_of(name):
-    # PyTorch's test helpers import this package only for a base class, which the table does not use.
+    # PyTorch's test helpers import this package only for a base class, which `optim_db` does not use.
     sys.modules.setdefault("expecttest", types.SimpleNamespace(TestCase=unittest.TestCase))
     from torch.testing._internal.common_optimizers import optim_db
 
@@ -24,7 +24,7 @@ def info_of(name):
 
 
 def outcome(kind, options, is_sparse, parameters=None):
-    """Return the state after a training, or the error as numbers."""
+    """Train, and return the optimizer state and the weight. On an error, its encoded text replaces the state."""
     run = Training()
     run.model = run.table.double()
     run.table.sparse = is_sparse
@@ -33,7 +33,7 @@ def outcome(kind, options, is_sparse, parameters=None):
         if parameters is not None:
             run.optimizer.add_param_group({"params": run.table.weight})
             if kind is torch.optim.Adagrad and not adagrad_steps_added_groups():
-                run.optimizer.state.update(kind([run.table.weight]).state)  # It would raise a KeyError without.
+                run.optimizer.state.update(kind([run.table.weight]).state)  # Otherwise, step raises KeyError.
         run.train()
     except Exception as error:
         return torch.tensor([*repr(error).encode()]), run.table.weight

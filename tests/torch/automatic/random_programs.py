@@ -1,4 +1,4 @@
-"""The lines and features with which `sparsify` is tested, in random order, with PyTorch's own optimizers."""
+"""The statements and features from the `sparsify` tests, run in random order with PyTorch's own optimizers."""
 
 import functools
 import random

@@ -1,4 +1,4 @@
-"""Runs the unedited programs, and saves in the current folder what each has seen.
+"""Runs the unmodified programs, and saves their results in the current folder.
 
 Usage: python -m tests.torch.automatic.recorder plain|enabled [PATTERN]
 """
@@ -30,7 +30,7 @@ def plain_copy(tensor):
 
 def record_plain(program):
     torch.compiler.reset()
-    gc.freeze()  # This shortens each search for modules.
+    gc.freeze()  # This speeds up the search for modules among all objects.
     run, seen, error = unedited.Training(), None, None
     with warnings.catch_warnings(record=True, action="always") as caught:
         try:
@@ -55,7 +55,7 @@ def functions_of_pytorch():
 
 
 def changes_to_pytorch(record):
-    """Return the names of the functions that are others during a training, and of those that still are afterwards."""
+    """Return the names of the PyTorch functions that are patched during training, and of those still patched after."""
 
     def changed():
         return sorted(key[1] for key, one in functions_of_pytorch().items() if before.get(key, one) is not one)
@@ -71,7 +71,7 @@ def peak_mib():
 
 
 def growth_of_peak(kind, run):
-    """Train and save a table of 40 MiB. Blocks of that size go back to the system as soon as they are freed."""
+    """Return the growth of peak memory from training and saving a 40 MiB table, a size that malloc does not cache."""
     Path("/proc/self/clear_refs").write_text("5")
     before = peak_mib()
     model = run.model
@@ -85,8 +85,8 @@ def growth_of_peak(kind, run):
 
 def main(side, pattern=""):
     torch.set_num_threads(1)
-    torch.set_warn_always(True)  # Otherwise a warning would depend on the programs before.
-    gc.disable()  # A collection would hide that a cycle keeps rows from waiting.
+    torch.set_warn_always(True)  # Otherwise, a program's warnings would depend on the earlier programs.
+    gc.disable()  # A collection would hide reference cycles that prevent deferred updates.
     logging.getLogger("gradquorum").addFilter(lambda entry: warnings.warn(entry.getMessage(), stacklevel=1))
     record = {"plain": record_plain, "enabled": record_enabled}[side]
     torch.save(changes_to_pytorch(record), "changes.pt")

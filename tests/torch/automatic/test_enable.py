@@ -1,4 +1,4 @@
-"""`enable`, `disable` and `explain`: what is found, what is left alone, and what the user is told."""
+"""`enable`, `disable` and `explain`: which tables are found, which are left unchanged, and what is reported."""
 
 import copy
 import gc
@@ -59,7 +59,7 @@ def check_same(program, **tolerances):
     ("name", "sparse"),
     [*((name, False) for name in ("Adam", "AdamW", "Adagrad", "SGD")), ("Adagrad", True), ("SparseAdam", True)],
 )
-def test_each_optimizer_gives_its_result_with_sparse_updates(name, sparse, set_to_none):
+def test_each_optimizer_gives_the_same_result_with_sparse_updates(name, sparse, set_to_none):
     def program():
         table = make(sparse=sparse)[0]
         optimizer = getattr(torch.optim, name)(table.parameters(), 0.1)
@@ -73,7 +73,7 @@ def test_each_optimizer_gives_its_result_with_sparse_updates(name, sparse, set_t
     assert table.touched_share == 4 / ROWS and table.reason is None
 
 
-def test_it_reaches_a_subclass_with_a_scheduler_from_before_and_hooks_run_as_often():
+def test_enable_applies_to_an_existing_optimizer_subclass_without_extra_hook_calls():
     class Mine(torch.optim.AdamW):
         def step(self, closure=None):
             return super().step(closure)
@@ -90,7 +90,7 @@ def test_it_reaches_a_subclass_with_a_scheduler_from_before_and_hooks_run_as_oft
     assert optimizer.step(closure=lambda: 7) == 7 and quick_steps() == {"0.weight": 5}
 
 
-def test_disable_leaves_pytorch_and_the_model_as_they_were_however_often_both_are_called():
+def test_disable_restores_pytorch_and_the_model_after_repeated_calls():
     def look():
         owners = nn.Module, torch.optim.Optimizer, torch.optim.Adam, nn.parallel.DistributedDataParallel
         inside = inspect.getclosurevars(torch.optim.Adam.step.__wrapped__).nonlocals
@@ -138,7 +138,7 @@ def test_bare_unfrozen_and_replaced_tables_are_found():
     assert quick_steps() == {"0.weight": 4}
 
 
-def test_updates_are_deferred_although_the_program_keeps_the_checkpoint_that_it_has_loaded():
+def test_updates_are_deferred_while_the_program_holds_a_loaded_checkpoint():
     def program():
         model = make()
         optimizer = torch.optim.Adam(model.parameters(), 0.1)
@@ -163,7 +163,7 @@ def penalized(model, ids):
         ({"amsgrad": True}, loss_of, "amsgrad needs PyTorch's own Adam"),
     ],
 )
-def test_report_gives_the_reason_and_the_log_stays_quiet(options, loss, reason, caplog):
+def test_report_explains_full_updates_and_nothing_is_logged(options, loss, reason, caplog):
     def program():
         model = make()
         train(model, torch.optim.Adam(model.parameters(), **options), 8, loss)
@@ -174,7 +174,7 @@ def test_report_gives_the_reason_and_the_log_stays_quiet(options, loss, reason, 
     assert reason in table.reason and not table.num_quick_steps and not caplog.messages
 
 
-def test_without_defer_the_memory_is_always_current():
+def test_defer_false_keeps_the_table_memory_up_to_date():
     model = make()
     with gqt.enable(defer=False, quiet=True):
         train(model, torch.optim.Adam(model.parameters()))
@@ -182,7 +182,7 @@ def test_without_defer_the_memory_is_always_current():
     assert "5 fused full updates: defer=False" in str(gqt.explain())
 
 
-def test_report_keeps_no_table_alive_stays_short_and_prints_names_as_text():
+def test_report_keeps_no_table_alive_is_truncated_and_escapes_names():
     gqt.enable(quiet=True)
     tables = nn.ModuleDict({f"\x1b[2J{i}": nn.Embedding(ROWS, 8) for i in range(12)})
     train(tables, torch.optim.SGD(tables.parameters()), 3, lambda all, ids: sum(loss_of(t, ids) for t in all.values()))
@@ -195,7 +195,7 @@ def test_report_keeps_no_table_alive_stays_short_and_prints_names_as_text():
 
 
 @pytest.mark.linux
-def test_beside_sparsify_our_classes_and_keyed_tables(caplog):
+def test_enable_coexists_with_sparsify_our_optimizers_and_keyed_tables(caplog):
     model, keyed = gqt.sparsify(make()), gqt.KeyedEmbedding(2)
     with gqt.enable(quiet=True):
         train(model, torch.optim.Adam(model.parameters()))
@@ -208,7 +208,7 @@ def test_beside_sparsify_our_classes_and_keyed_tables(caplog):
 
 @pytest.mark.linux
 @pytest.mark.parametrize("optim", [torch.optim, gqt.optim], ids=["PyTorch's", "ours"])
-def test_in_a_pool_with_a_checkpoint(optim, tmp_path):
+def test_results_are_unchanged_with_a_worker_pool_and_a_checkpoint(optim, tmp_path):
     def program():
         model = make()
         optimizer = optim.Adam(model.parameters(), 0.1)
@@ -224,7 +224,7 @@ def test_in_a_pool_with_a_checkpoint(optim, tmp_path):
     assert check_same(program)[0].num_quick_steps == 5 + 4 + 4
 
 
-def test_new_optimizers_of_a_known_model_cost_no_further_search(monkeypatch):
+def test_new_optimizers_for_a_known_model_do_not_repeat_the_module_search(monkeypatch):
     searches, search = [], gc.get_objects
     monkeypatch.setattr(gc, "get_objects", lambda generation: searches.append(1) or search())
     gqt.enable(quiet=True)
@@ -234,7 +234,7 @@ def test_new_optimizers_of_a_known_model_cost_no_further_search(monkeypatch):
     assert len(searches) == 1 and quick_steps() == {"0.weight": 3}
 
 
-def test_table_stays_plain_while_several_threads_step_it():
+def test_table_stays_plain_while_several_threads_update_it():
     gqt.enable(quiet=True)
     model = make()
     optimizer = torch.optim.Adam(model.parameters())
@@ -246,7 +246,7 @@ def test_table_stays_plain_while_several_threads_step_it():
     assert quick_steps() == {"0.weight": 4}
 
 
-def test_report_names_only_the_file_and_gives_advice_once():
+def test_report_omits_directories_and_gives_advice_once():
     gqt.enable(quiet=True)
     both = nn.ModuleList([make(), make()])
     train(both, torch.optim.Adam(both.parameters()), 3, lambda both, ids: sum(penalized(one, ids) for one in both))
@@ -254,7 +254,7 @@ def test_report_names_only_the_file_and_gives_advice_once():
     assert report.count("square at test_enable.py:") == 2 and report.count("L2 penalty") == 1
 
 
-def test_failure_to_switch_on_is_one_warning_and_the_reason_of_the_report(monkeypatch, caplog):
+def test_failure_to_enable_logs_one_warning_and_is_reported(monkeypatch, caplog):
     monkeypatch.delattr("gradquorum.torch.automatic.takeover.Takeover")
     monkeypatch.setattr("gradquorum.torch.report.ledger.failure", None)
     gqt.enable(quiet=True)
@@ -263,7 +263,7 @@ def test_failure_to_switch_on_is_one_warning_and_the_reason_of_the_report(monkey
     assert len(caplog.messages) == 1 and "could not be enabled" in str(gqt.explain())
 
 
-def test_table_whose_gradient_stays_dense_becomes_plain_and_gets_another_try(monkeypatch):
+def test_table_with_dense_gradients_becomes_plain_and_is_retried_later(monkeypatch):
     def program():
         model = make()
         optimizer = torch.optim.Adam(model.parameters())

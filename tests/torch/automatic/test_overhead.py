@@ -1,4 +1,4 @@
-"""Where `enable` cannot help, it keeps no memory, runs PyTorch's own code, and says so."""
+"""Where `enable` cannot help, it holds no extra memory, falls back to PyTorch's code, and reports why."""
 
 import copy
 import gc
@@ -59,7 +59,7 @@ def test_evaluated_table_is_a_plain_parameter_until_its_next_step(evaluate):
     assert (table.num_quick_steps, table.num_fused_steps) == (32, 8)
 
 
-def test_step_with_many_lookups_is_no_evaluation():
+def test_training_step_with_many_lookups_is_not_treated_as_evaluation():
     model, _ = trained()
     optimizer = torch.optim.Adam(model.parameters())
     gqt.explain(clear=True)
@@ -67,7 +67,7 @@ def test_step_with_many_lookups_is_no_evaluation():
     assert gqt.explain().tables[0].num_quick_steps >= 7 and is_deferring(model[0].weight)
 
 
-def test_table_that_is_evaluated_after_each_step_stays_plain():
+def test_table_evaluated_after_every_step_stays_plain():
     model, optimizer = trained()
     for _ in range(10):
         EVALUATIONS["all rows"](model[0])
@@ -75,7 +75,7 @@ def test_table_that_is_evaluated_after_each_step_stays_plain():
     assert type(model[0].weight) is nn.Parameter and "evaluated after almost every step" in str(gqt.explain())
 
 
-def test_table_that_another_thread_reads_is_brought_up_to_date_and_keeps_its_class():
+def test_table_read_by_another_thread_is_brought_up_to_date_and_keeps_its_class():
     model, _optimizer = trained()
     with ThreadPoolExecutor(1) as thread:
         thread.submit(EVALUATIONS["all rows"], model[0]).result()
@@ -94,7 +94,7 @@ def test_moments_are_freed_with_their_optimizer():
 
 @pytest.mark.posix
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning", "ignore:.*fork:RuntimeWarning")
-def test_forked_child_has_no_row_to_write():
+def test_forked_child_inherits_no_deferred_updates():
     model, _optimizer = trained()
     if not (child := os.fork()):
         os._exit(is_deferring(model[0].weight))
@@ -156,7 +156,7 @@ def test_copies_of_a_model_cost_one_search_and_count_as_one_table(searches):
         (lambda model: torch.optim.Adam(model.parameters(), fused=True), "too small"),
     ],
 )
-def test_optimizer_that_cannot_gain_runs_pytorchs_step_without_a_search(build, reason, searches, monkeypatch):
+def test_no_speedup_falls_back_to_pytorch_without_a_module_search(build, reason, searches, monkeypatch):
     def program():
         model = make()
         train(model, build(model))
@@ -197,7 +197,7 @@ def test_tied_output_layer_and_half_touched_parameter_get_the_fused_update():
 
 
 @pytest.mark.parametrize("name", ["SGD", "Adam"])
-def test_table_whose_rows_are_all_looked_up_becomes_plain_and_reports_no_gain(name):
+def test_table_with_all_rows_looked_up_becomes_plain_and_reports_no_gain(name):
     gqt.enable(quiet=True)
     model = make()
     train(model, getattr(torch.optim, name)(model.parameters()), 12, lambda model, _: model(torch.arange(ROWS)).sum())
@@ -205,7 +205,7 @@ def test_table_whose_rows_are_all_looked_up_becomes_plain_and_reports_no_gain(na
     assert "no gain from sparsity" in str(gqt.explain())
 
 
-def test_steps_that_end_in_a_full_pass_are_not_reported_as_sparse():
+def test_steps_followed_by_a_full_pass_are_not_reported_as_sparse():
     model, optimizer = trained()
     other = torch.optim.Adam(model.parameters())
     between_steps = {"the optimizer's state_dict": optimizer.state_dict, "several optimizers": other.step}
@@ -219,7 +219,7 @@ def test_steps_that_end_in_a_full_pass_are_not_reported_as_sparse():
 
 
 @pytest.mark.parametrize("num_optimizers", [1, 2])
-def test_tables_of_one_name_that_train_together_are_reported_apart(num_optimizers):
+def test_same_named_tables_trained_together_are_reported_separately(num_optimizers):
     gqt.enable(quiet=True)
     tables = [nn.Embedding(ROWS, 8) for _ in range(2)]
     optimizers = [torch.optim.Adam([one.weight for one in tables[i::num_optimizers]]) for i in range(num_optimizers)]
@@ -232,7 +232,7 @@ def test_tables_of_one_name_that_train_together_are_reported_apart(num_optimizer
 
 
 @pytest.mark.parametrize("num_steps", [1, 3], ids=["as deferring begins", "while it lasts"])
-def test_signal_handler_at_any_line_of_a_step_gets_tensors_that_stay_current(num_steps):
+def test_signal_handler_at_any_line_of_a_step_gets_up_to_date_tensors(num_steps):
     def run(interrupted_line):
         torch.manual_seed(0)
         table, lines, kept = gqt.sparsify(nn.Embedding(50, 2).double(), min_numel=1), itertools.count(), []

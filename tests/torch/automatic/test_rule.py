@@ -1,6 +1,7 @@
-"""A program that ran without us runs under `enable`, with the same results up to rounding and no new warnings.
+"""A program that runs in plain PyTorch also runs under `enable`, with the same results and no new warnings.
 
-One process runs all programs without us, and another runs them with us. `recorder.py` can also run a single one.
+Results may differ by rounding. One process runs all programs without gradquorum, and another runs them with it.
+`recorder.py` can also run a single program.
 """
 
 import os
@@ -18,7 +19,7 @@ pytestmark = pytest.mark.slow
 
 WITHOUT_THE_LONGEST = "^(?!onnx|random_lines_[1-9]|fully_shard)"
 NEED_NEWER_PYTORCH = {"default_meta", "full_graph_that_moves_a_module"}
-"""PyTorch 2.6 cannot run these programs, even without us."""
+"""PyTorch 2.6 cannot run these programs, even without gradquorum."""
 
 
 def run_python(*arguments, folder):
@@ -30,8 +31,8 @@ def run_python(*arguments, folder):
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("pattern", [WITHOUT_THE_LONGEST, pytest.param("", marks=pytest.mark.soak)], ids=["ci", "all"])
-def test_programs_see_the_same_in_no_more_memory_and_disable_restores_pytorch(pattern, tmp_path, subtests):
-    """It is one test, because each worker of pytest would start the processes of a fixture again."""
+def test_enable_preserves_results_and_peak_memory_and_disable_restores_pytorch(pattern, tmp_path, subtests):
+    """This is a single test, because each pytest worker would rerun a fixture that starts the processes."""
     pytest.importorskip("onnxruntime")
     folders = [tmp_path / side for side in ("plain", "enabled")]
     for folder in folders:
@@ -51,11 +52,11 @@ def test_programs_see_the_same_in_no_more_memory_and_disable_restores_pytorch(pa
     for name in filter(re.compile(pattern).search, recorder.unedited.PROGRAMS):
         with subtests.test(name):
             expected, seen = records(name)
-            tolerance = 1e-7 if name.startswith("random") else 1e-5  # Those are in float64.
+            tolerance = 1e-7 if name.startswith("random") else 1e-5  # The random programs use float64.
             torch.testing.assert_close(seen, expected, rtol=tolerance, atol=tolerance, equal_nan=True)
     for name in "peak_Adam", "peak_Adagrad", "peak_SGD":
         with subtests.test(name):
             (plain_mib, *_), (enabled_mib, *_) = records(name)
-            assert enabled_mib < plain_mib + 4  # That is a tenth of the table.
+            assert enabled_mib < plain_mib + 4  # The margin is a tenth of the table's size.
     during, after = torch.load(tmp_path / "enabled/changes.pt")
     assert "swap_tensors" in during and after == []

@@ -1,4 +1,4 @@
-"""`gradquorum run` reaches each process that trains, and each of them reports once."""
+"""`gradquorum run` applies to every process that trains, and each such process reports once."""
 
 import re
 from pathlib import Path
@@ -62,7 +62,7 @@ def assert_reports(done, *ways):
         pytest.param("forkserver", marks=[pytest.mark.posix, pytest.mark.soak]),
     ],
 )
-def test_each_process_that_trains_reports_once(ways):
+def test_each_training_process_reports_once(ways):
     if "joblib" in ways:
         pytest.importorskip("joblib")
     assert_reports(finish(*RUN, "children.py", *ways.split()), *ways.split())
@@ -70,8 +70,8 @@ def test_each_process_that_trains_reports_once(ways):
 
 @pytest.mark.linux
 @pytest.mark.parametrize("num_workers", [1, pytest.param(2, marks=pytest.mark.soak)])
-def test_workers_of_torchrun_report(num_workers):
-    # They meet in a file, because PyTorch's store for TCP would listen on every interface.
+def test_each_torchrun_worker_reports(num_workers):
+    # The rendezvous uses a file, because PyTorch's TCP store would listen on every interface.
     meeting = ["--rdzv-backend=c10d", "--rdzv-conf=store_type=file", "--rdzv-endpoint=store", "--local-addr=127.0.0.1"]
     torchrun = ["-m", "torch.distributed.run", f"--nproc-per-node={num_workers}", *meeting]
     done = finish(*RUN, *torchrun, "children.py", "here", variables={"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": 1})
@@ -86,17 +86,17 @@ def test_jupyter_kernel_reports_when_it_is_shut_down(tmp_path):
     assert_reports(done, "here")
 
 
-def test_processes_without_a_table_get_one_line_together():
+def test_processes_without_a_large_table_share_one_report_line():
     [line] = finish(*RUN, "children.py", "small").stderr.splitlines()
     assert "no optimizer had a large embedding table" in line
 
 
-def test_program_without_a_step_is_told_so():
+def test_report_says_when_no_optimizer_step_ran():
     [line] = finish(*RUN, "-c", "import torch.nn.functional").stderr.splitlines()
     assert "no process has reported a step" in line
 
 
-def test_options_reach_a_program_that_imports_us_first():
+def test_options_apply_when_the_program_imports_gradquorum_first():
     code = (
         "import gradquorum.torch as gqt, children; children.train('here'); [table] = gqt.explain().tables\n"
         "print(table.num_steps, table.num_quick_steps); gqt.enable()"
@@ -104,7 +104,7 @@ def test_options_reach_a_program_that_imports_us_first():
     assert outcome(finish(*RUN, "--quiet", "--no-defer", "-c", code)) == (0, "20 0\n", "")
 
 
-def test_enable_reports_without_the_command():
+def test_enable_prints_a_report_without_gradquorum_run():
     ways = ["here", "fork"] if children.FORK == "fork" else ["here"]
     code = f"import gradquorum.torch as gqt, children; gqt.enable(); gqt.enable(); children.main({ways})"
     assert_reports(finish(*PYTHON, "-c", code), *ways)
@@ -112,7 +112,7 @@ def test_enable_reports_without_the_command():
 
 @pytest.mark.skipif(not WORDNET.exists(), reason="needs wordnet-base")
 @pytest.mark.parametrize(("num_steps", "least"), [(10, 45), pytest.param(800, 75, marks=pytest.mark.soak)])
-def test_example_gives_the_same_result_under_the_command(num_steps, least):
+def test_example_gives_the_same_result_under_gradquorum_run(num_steps, least):
     example = ROOT / "examples" / "plain_wordnet.py"
     assert "gradquorum" not in example.read_text()
     plain, ours = (finish(*start, example, f"--steps={num_steps}", f"--data={WORDNET}") for start in (PYTHON, RUN))
@@ -131,6 +131,6 @@ def test_huge_pages_are_reported_and_dense_steps_reuse_their_memory():
     assert ("huge pages were switched on" in done.stderr) == are_on_request and "30 fused full updates" in done.stderr
     assert (
         int(done.stdout) < 10 * 100 or not are_on_request
-    )  # Each fresh tensor would take hundreds of faults at its unaligned ends.
+    )  # Each newly allocated tensor would cause hundreds of page faults at its unaligned ends.
     chosen = finish(*RUN, "children.py", "small", variables={"THP_MEM_ALLOC_ENABLE": "1"})
     assert "huge pages" not in chosen.stderr

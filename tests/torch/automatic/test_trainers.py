@@ -1,6 +1,6 @@
-"""Under `enable`, the loops of pykeen, Lightning and transformers let rows wait, and give the same results.
+"""Under `enable`, pykeen, Lightning and transformers train with deferred updates, and give the same results.
 
-The programs never name gradquorum, and their tables are large by the limits that users have.
+The programs never use gradquorum themselves, and their tables reach the default size thresholds.
 """
 
 import pytest
@@ -10,7 +10,7 @@ import gradquorum as gq
 torch = pytest.importorskip("torch")
 nn, gqt = torch.nn, gq.torch
 
-# These libraries warn of their own settings, and of each other's.
+# These libraries warn about their own and each other's settings.
 pytestmark = pytest.mark.filterwarnings("ignore")
 
 SHAPE = ROWS, WIDTH = 1 << 16, 16
@@ -40,11 +40,11 @@ def check_same_with_deferred_updates(program, folder, name):
         torch.testing.assert_close(program(folder / "enabled"), expected)
     (table,) = gqt.explain(clear=True).tables
     assert (table.name, table.shape, table.num_steps) == (name, SHAPE, NUM_STEPS)
-    assert table.num_quick_steps >= NUM_STEPS - NUM_EPOCHS, table  # An epoch may begin with a step on all rows.
+    assert table.num_quick_steps >= NUM_STEPS - NUM_EPOCHS, table  # An epoch may begin with a full update.
     assert 0 < table.touched_share <= 3 * BATCH_SIZE / ROWS
 
 
-def test_pykeens_pipeline_with_early_stopping(tmp_path):
+def test_pykeen_pipeline_with_early_stopping_gives_the_same_results(tmp_path):
     pipeline = pytest.importorskip("pykeen.pipeline").pipeline
     from pykeen.triples import CoreTriplesFactory
 
@@ -72,7 +72,7 @@ def test_pykeens_pipeline_with_early_stopping(tmp_path):
     check_same_with_deferred_updates(program, tmp_path, "entity_representations.0._embeddings.weight")
 
 
-def test_lightning_with_clipping_and_a_resume(tmp_path):
+def test_lightning_with_clipping_and_resuming_gives_the_same_results(tmp_path):
     lightning = pytest.importorskip("lightning")
 
     class Classifier(lightning.LightningModule):
@@ -109,7 +109,7 @@ def test_lightning_with_clipping_and_a_resume(tmp_path):
     check_same_with_deferred_updates(program, tmp_path, "words.weight")
 
 
-def test_transformers_trainer_with_its_default_optimizer(tmp_path):
+def test_transformers_trainer_with_its_default_optimizer_gives_the_same_results(tmp_path):
     transformers = pytest.importorskip("transformers")
     bert = transformers.BertForSequenceClassification
 

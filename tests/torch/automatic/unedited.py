@@ -1,4 +1,4 @@
-"""Small programs in plain PyTorch. Each gets a new `Training`, and returns what it has seen."""
+"""Small programs in plain PyTorch. Each gets a new `Training`, and returns the values to compare."""
 
 import contextlib
 import copy
@@ -22,7 +22,7 @@ ROWS, DIM = 512, 8
 IDS = torch.arange(40)
 PROGRAMS = {}
 DECLINED = set()
-"""The programs that need not have a quick step."""
+"""The programs that are not required to get a sparse update."""
 
 
 def program(function=None, *, name=None, is_declined=False):
@@ -70,7 +70,7 @@ def start_group():
     distributed.init_process_group("gloo", store=distributed.HashStore(), rank=0, world_size=1)
 
 
-# Conversions take a model, and return something that computes like it.
+# A conversion takes a model, and returns a callable that computes the same outputs.
 
 
 def exported(model, strict):
@@ -140,7 +140,7 @@ for name, convert in CONVERSIONS.items():
     program(functools.partial(convert_between_trainings, convert), name=name)
 
 
-# Wrappers take a model, and return one that is trained in its place.
+# A wrapper takes a model, and returns the model to train instead.
 
 
 def in_ddp(model, **options):
@@ -181,7 +181,7 @@ def assigned(model):
 
 
 def rebuilt(model):
-    """Libraries that move parameters between devices keep their classes in this way."""
+    """Recreate the weight with its own class, as libraries do when they move parameters between devices."""
     old = model[0].weight
     model[0].weight = type(old)(old.to("cpu"), requires_grad=True)
     return model
@@ -234,7 +234,7 @@ for name, wrap in WRAPPERS.items():
     program(lambda run, wrap=wrap: (run.train(), wrap_and_train(wrap, run)), name=f"{name}_later")
 
 
-# Modes, around the first steps and around later ones.
+# Each mode is active during the first steps, and again during later steps.
 
 
 class PassOn(torch.overrides.TorchFunctionMode):
@@ -400,7 +400,7 @@ def step_in_backward(run, register):
 
 
 def hook_accumulator(parameter, hook):
-    """Horovod and others learn in this way that a gradient is ready."""
+    """Hook the parameter's AccumulateGrad node, as Horovod does to learn that a gradient is ready."""
     accumulator = parameter.expand_as(parameter).grad_fn.next_functions[0][0]
     accumulator.register_hook(hook)
     return accumulator
@@ -541,7 +541,7 @@ def transforms(run):
 
 
 def use_kept_graph(use, run):
-    """The graph is older than the first step."""
+    """Use an autograd graph that was built before the first step."""
     kept = run.table(IDS).square().sum()
     run.train()
     return use(kept, run.table.weight), run.table.weight.grad.clone(), run.train()
@@ -621,7 +621,7 @@ def model_sent_to_another_process(run):
 
 @setting(sys.setswitchinterval, 1e-6, sys.getswitchinterval())
 def hogwild_threads(kind, run):
-    """They race, so all that is known is that none fails, and that each row moves downhill."""
+    """The threads race, so check only that none fails, the shared row decreases, and unused rows stay zero."""
     start = threading.Barrier(3)
 
     def work(table):

@@ -42,7 +42,7 @@ def gathered(thing):
 
 
 def train_beside_one_process(run, num_steps_of):
-    """Compare with one process that trains rank 0's model on the mean loss of all ranks."""
+    """Compare DDP with a single process that trains rank 0's model on the mean loss of all ranks."""
     alone = gathered(copy.deepcopy(model := KeyedModel()))[0]
     ddp = reloaded(run.kind(model))
     optimizer, its_optimizer = (gqt.optim.Adagrad(one.parameters(), 0.1) for one in (ddp, alone))

@@ -1,4 +1,4 @@
-"""Running the programs of the folder `programs`, and reading what their two ranks leave behind."""
+"""Helpers that run the scripts in `programs`, and read the output files of their two ranks."""
 
 import re
 from pathlib import Path
@@ -21,14 +21,14 @@ def run(folder, *command):
 
 
 def common_model(folder):
-    """Return the state of the ranks' model, which must be bitwise identical."""
+    """Check that the ranks saved bitwise identical models, and return that state dict."""
     first, second = (torch.load(folder / f"{rank}.pt", weights_only=True) for rank in range(2))
     torch.testing.assert_close(first, second, rtol=0, atol=0)
     return first
 
 
 def only_report(folder, done, rank=0):
-    """Return the report of a rank. Neither the other rank nor the command may have written one."""
+    """Return the report of a rank, and check that neither the other rank nor the launcher wrote one."""
     assert "gradquorum:" not in done.stderr + (folder / f"{1 - rank}.err").read_text()
     report = (folder / f"{rank}.err").read_text()
     assert report.count("gradquorum:") == 1, report
@@ -36,7 +36,7 @@ def only_report(folder, done, rank=0):
 
 
 def assert_sparse(report):
-    """Check that a report tells of exchanged rows and deferred updates."""
+    """Check that a report shows a row exchange and sparse updates."""
     exchange = re.search(r"2 ranks: each sends ([\d.]+) MB in a step, vs\. 8\.4 MB in a dense exchange", report)
     assert exchange and 0 < float(exchange[1]) < 0.01, report
     updates = re.search(r"65,536 x 16 +(\d+) sparse updates", report)

@@ -1,4 +1,4 @@
-"""Runs the scenarios and checks on some ranks, and writes for each rank what went wrong in each of them.
+"""Runs the scenarios and checks on several ranks. Each rank writes its errors to a JSON file.
 
 Usage: python -m tests.torch.ddp.ranks NUM_RANKS PATTERN
 """
@@ -30,7 +30,7 @@ from tests.torch.ddp.scenarios import SCENARIOS, Rank
 
 
 def run_in(way, function):
-    """Return the rank, and what the function has returned."""
+    """Run a function in the given mode, and return the `Rank` and the function's result."""
     gqt.explain(clear=True)
     with gqt.enable(quiet=True) if way == "enabled" else contextlib.nullcontext():
         run = Rank(way)
@@ -38,7 +38,7 @@ def run_in(way, function):
 
 
 def record(way, function):
-    """Return all that a program has seen, and which ranks have ended with bitwise identical parameters."""
+    """Return a program's results, and the (rank, tensor index) pairs that are bitwise identical to this rank's."""
     run, seen = run_in(way, function)
     state = run.model.state_dict()
     digests = gathered([hashlib.sha256(one.numpy().tobytes()).digest() for one in state.values()])
@@ -52,7 +52,7 @@ def record(way, function):
 
 
 def compare(scenario):
-    """Every rank makes all runs before it asserts, so that a failure leaves no other rank waiting."""
+    """Compare a scenario with plain DDP. Assert only after all runs, so that a failure blocks no other rank."""
     expected, identical = record("plain", scenario.function)
     results = [(way, *record(way, scenario.function), gqt.explain()) for way in scenario.ways]
     for way, seen, same, report in results:
@@ -75,7 +75,7 @@ def work(rank, num_ranks, pattern):
     dist.init_process_group(
         "gloo", store=store, rank=rank, world_size=num_ranks, timeout=datetime.timedelta(seconds=60)
     )
-    gc.freeze()  # This shortens each search for modules.
+    gc.freeze()  # This speeds up the search for modules among all objects.
     tasks = {name: lambda one=one: compare(one) for name, one in SCENARIOS.items()}
     tasks |= {name: lambda one=one: [run_in(way, one) for way in ("class", "enabled")] for name, one in CHECKS.items()}
     errors = {}

@@ -1,4 +1,4 @@
-"""Small DDP programs. Each gets a `Rank`, which decides whose DDP and optimizers run, and returns what it has seen."""
+"""Small DDP programs. Each gets a `Rank`, which selects the DDP class and optimizers, and returns values to compare."""
 
 import contextlib
 import copy
@@ -29,9 +29,9 @@ class Scenario:
     """A program and what is expected of it.
 
     Attributes:
-        reason: a part of the report's reason if DDP is to keep the tables.
+        reason: part of the reported reason, if the tables must fall back to plain DDP.
         is_sparse: whether rows must be exchanged, and some updates deferred.
-        ways: those in which it runs beside plain DDP.
+        ways: the modes in which the program is compared with plain DDP.
     """
 
     def __init__(self, function, reason=None, is_sparse=True, ways=("class", "enabled")):
@@ -59,7 +59,7 @@ class Model(nn.Module):
 
 
 class Rank:
-    """One rank in one way: "plain", "class" or "enabled". Each rank has a seed of its own."""
+    """One rank in one mode: "plain", "class" or "enabled". Each rank has its own seed."""
 
     def __init__(self, way):
         self.way, self.rank, self.size = way, dist.get_rank(), dist.get_world_size()
@@ -165,7 +165,7 @@ def reentrant_checkpoint(run):
 
 
 def unused_tables(head, set_to_none, run):
-    """In turn the bag is used on all ranks, on rank 0 alone, and on none."""
+    """Use the bag on all ranks, then only on rank 0, then on no rank, and repeat."""
 
     def compute(model, ids):
         is_used = run.step % 3 == 0 or (run.step % 3 == 1 and run.rank == 0)
@@ -280,7 +280,7 @@ scenario(functools.partial(uneven_inputs, False, {"divide_by_initial_world_size"
 
 @functools.cache
 def subgroup():
-    """The last two ranks, and the others. The first rank of a group need not be rank 0."""
+    """Return this rank's group: the last two ranks or the rest. With only two ranks, each has its own group."""
     size = dist.get_world_size()
     groups = [dist.new_group(ranks) for ranks in (range(size - 1), [size - 1]) if size == 2]
     groups = groups or [dist.new_group(ranks) for ranks in (range(size - 2), range(size - 2, size))]
@@ -309,7 +309,7 @@ READS = {
 
 
 def one_rank_reads(read, is_late, run):
-    """It reads after some steps, or between the backward pass and the step. That includes the last step."""
+    """Read on rank 0 in some steps, including the last: before `optimizer.step` if `is_late`, otherwise after it."""
 
     def maybe_read():
         if run.rank == 0 and run.step in (0, 4, 5, 9, 14):
@@ -479,7 +479,7 @@ def ranks_with_other_tables(run):
 
 
 def random_program(seed, run):
-    """All ranks run the same lines on other ids. Rank 0 alone also reads the table now and then."""
+    """Run the same statements on all ranks, with different ids. Only rank 0 also reads the table occasionally."""
     lines = random.Random(seed)
     side = programs.Run(is_ours=run.way == "class", seed=seed)
     inner = side.model
@@ -515,7 +515,7 @@ def without(lines, *words):
     return [line for line in lines if not any(word in line for word in words)]
 
 
-# Left out are the lines that plain DDP rejects, and those that replace the model or write on one rank only.
+# These lists omit statements that plain DDP rejects, that replace the model, or that write on only one rank.
 LOOKUPS = without(programs.LOOKUPS, "max_norm", "autograd.grad")
 OTHER_OUTPUTS = programs.OTHER_OUTPUTS
 ON_GRADIENT = without(programs.QUICK_ON_GRADIENT, "backward") * 3 + programs.OTHERS_ON_GRADIENT

@@ -1,4 +1,4 @@
-"""Under `gradquorum run`, ranks end as they do under plain DDP."""
+"""Under `gradquorum run`, ranks exit as they do under plain DDP."""
 
 import json
 import signal
@@ -13,8 +13,8 @@ pytestmark = pytest.mark.linux
 
 
 @pytest.mark.parametrize("start", [RUN, pytest.param(PYTHON, marks=pytest.mark.soak)], ids=["ours", "plain"])
-def test_rank_that_fails_ends_the_other_in_the_same_step(start, tmp_path):
-    """The group's timeout is half an hour, so a rank that waited for it would fail the test."""
+def test_failing_rank_makes_the_other_rank_exit_in_the_same_step(start, tmp_path):
+    """The process group's timeout is 30 minutes, so a rank that waited for it would fail the test."""
     expected = {
         "killed before wrapping": [[1, -signal.SIGKILL], [0, 0]],
         "killed in forward": [[1, -signal.SIGKILL], [4, 4]],
@@ -31,7 +31,7 @@ def test_rank_that_fails_ends_the_other_in_the_same_step(start, tmp_path):
 @pytest.mark.soak_only
 @pytest.mark.parametrize("part", range(5))
 def test_ranks_never_abort_at_exit(part, tmp_path):
-    """A thread of Gloo aborts the process if it frees a tensor while Python shuts down. The parts make 50 runs."""
+    """A Gloo thread aborts the process if it frees a tensor during interpreter shutdown. The parts total 50 runs."""
     done = launching.run(tmp_path, *RUN, launching.PROGRAMS / "repeated.py", "10")
     assert done.stdout.splitlines() == ["0 0"] * 10, done.stderr
     assert done.stderr.count("2 ranks: each sends") == 10, done.stderr

@@ -1,4 +1,4 @@
-"""Other people's launchers exchange rows and defer updates under `gradquorum run`, on two ranks."""
+"""Under `gradquorum run`, two ranks started by a third-party launcher exchange rows and defer updates."""
 
 import importlib.util
 
@@ -21,14 +21,14 @@ TORCHRUN = ["-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=
 
 
 def require_installed(*names):
-    """Unlike `importorskip`, this does not spend seconds on importing them."""
+    """Skip the test unless the packages are installed. Unlike `importorskip`, this avoids their slow imports."""
     for name in names:
         if importlib.util.find_spec(name) is None:
             pytest.skip(f"needs {name}")
 
 
 def launch(folder, *words, compares):
-    """Run a program under the command. Check that its ranks agree, and with `compares`, that plain DDP does too."""
+    """Run a program under `gradquorum run`. Check that its ranks agree and, if `compares`, match plain DDP."""
     require(*ONLY_LOOPBACK, "true")
     done = launching.run(folder, *ONLY_LOOPBACK, *RUN, *words)
     model = launching.common_model(folder)
@@ -38,25 +38,25 @@ def launch(folder, *words, compares):
     return done
 
 
-def test_torchrun(tmp_path, compares):
+def test_torchrun_gets_sparse_updates(tmp_path, compares):
     done = launch(tmp_path, *TORCHRUN, PROGRAMS / "plain_loop.py", compares=compares)
     launching.assert_sparse(launching.only_report(tmp_path, done))
 
 
-def test_lightnings_ddp_strategy(tmp_path, compares):
+def test_lightning_ddp_strategy_gets_sparse_updates(tmp_path, compares):
     require_installed("lightning")
     done = launch(tmp_path, PROGRAMS / "with_lightning.py", compares=compares)
     launching.assert_sparse(launching.only_report(tmp_path, done))
 
 
-def test_transformers_trainer_through_accelerate(tmp_path, compares):
+def test_transformers_trainer_with_accelerate_gets_sparse_updates(tmp_path, compares):
     require_installed("transformers", "accelerate")
     done = launch(tmp_path, *TORCHRUN, PROGRAMS / "with_transformers.py", compares=compares)
     launching.assert_sparse(launching.only_report(tmp_path, done))
 
 
 @pytest.mark.ray
-def test_ray_trains_torch_trainer(tmp_path, compares):
+def test_ray_torch_trainer_gets_sparse_updates(tmp_path, compares):
     require_installed("ray", "pyarrow")
     done = launch(tmp_path, PROGRAMS / "with_ray_train.py", compares=compares)
     [line] = [line for line in done.stderr.splitlines() if "gradquorum:" in line]

@@ -1,4 +1,4 @@
-"""In real processes, our DDP and PyTorch's under `enable` train the model that plain DDP trains."""
+"""Across real processes, our DDP class and PyTorch's DDP under `enable` both train the same model as plain DDP."""
 
 import json
 import re
@@ -22,8 +22,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.linux]
     ],
     ids=["two ranks", "three ranks", "random programs"],
 )
-def test_programs_give_the_results_of_plain_ddp_and_identical_replicas(num_ranks, pattern, tmp_path, subtests):
-    """It is one test, because starting the ranks takes longer than most programs."""
+def test_programs_match_plain_ddp_and_keep_replicas_identical(num_ranks, pattern, tmp_path, subtests):
+    """This is a single test, because starting the ranks takes longer than most programs."""
     run_python("-m", "tests.torch.ddp.ranks", str(num_ranks), pattern, folder=tmp_path)
     errors = [json.loads((tmp_path / f"{rank}.json").read_text()) for rank in range(num_ranks)]
     for name in filter(re.compile(pattern).search, [*scenarios.SCENARIOS, *checks.CHECKS]):

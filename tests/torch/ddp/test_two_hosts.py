@@ -1,4 +1,4 @@
-"""Two hosts, which are network namespaces, each with its own `torchrun` and one rank."""
+"""DDP on two hosts, simulated by network namespaces. Each host runs its own `torchrun` with one rank."""
 
 import shlex
 from pathlib import Path
@@ -38,7 +38,7 @@ def test_hosts_exchange_rows_and_only_the_first_reports(tmp_path, plain_model):
 
 @pytest.mark.parametrize("plain_rank", [0, 1])
 def test_host_without_gradquorum_makes_both_use_plain_ddp(tmp_path, plain_model, plain_rank):
-    """The timeouts of the group and its store are longer than that of the run, so no rank has waited for one."""
+    """The run times out before the process group or its store would, so this also shows that no rank waits for them."""
     done = train(tmp_path, *(PYTHON if rank == plain_rank else RUN for rank in range(2)))
     torch.testing.assert_close(launching.common_model(tmp_path), plain_model, rtol=0, atol=0)
     report = launching.only_report(tmp_path, done, rank=1 - plain_rank)

@@ -1,4 +1,4 @@
-"""A small model with sparse and dense gradients, and what its merged gradients should be."""
+"""A small model with sparse and dense gradients, and its expected merged gradients."""
 
 import torch
 
@@ -27,7 +27,7 @@ def gradients(net):
 
 
 def expected(reduce, batches=BATCHES):
-    """Return dense gradients, a stack of those of single batches reduced to one."""
+    """Return the expected dense gradients, by applying `reduce` to the stacked gradients of the batches."""
     each = []
     for ids in batches:
         net = model()

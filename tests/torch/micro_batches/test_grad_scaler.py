@@ -1,4 +1,4 @@
-"""`MicroBatchAccumulator(scaler=...)` in PyTorch's usual loop, against the same loop without it."""
+"""`MicroBatchAccumulator(scaler=...)` in PyTorch's standard loop, compared with the same loop without it."""
 
 import pytest
 
@@ -20,7 +20,7 @@ def one_weight(steps=2, *, enabled=True, **options):
 @pytest.mark.parametrize("enabled", [True, False])
 @pytest.mark.parametrize("unscale", [True, False])
 @pytest.mark.parametrize("gradient", [0.5, 1.0, 4.0])
-def test_max_norm_and_total_norm_are_those_of_unscaled_gradients(gradient, unscale, enabled):
+def test_max_norm_and_total_norm_use_unscaled_gradients(gradient, unscale, enabled):
     weight, optimizer, scaler, micro_batches = one_weight(max_norm=1, enabled=enabled)
     for _ in range(2):
         scaler.scale(weight.sum() * gradient).backward()
@@ -54,14 +54,14 @@ def train(factors, ours):
 
 
 @pytest.mark.parametrize("overflow", [None, (2, (INF, 1)), (2, (1, INF)), (3, (1, 1e38)), (6, (INF, 1))], ids=str)
-def test_the_usual_loop_steps_skips_and_scales_as_it_does_alone(overflow):
+def test_standard_loop_steps_skips_and_scales_as_without_the_accumulator(overflow):
     factors = [(1, 0.25)] * 7
     if overflow:
         factors[overflow[0]] = overflow[1]
     assert train(factors, ours=True) == train(factors, ours=False)
 
 
-def test_an_optimizer_without_an_overflow_is_still_clipped():
+def test_gradients_are_clipped_when_only_another_optimizer_overflows():
     one, two = (torch.nn.Parameter(torch.zeros(1)) for _ in range(2))
     scaler = torch.amp.GradScaler("cpu")
     micro_batches = gqt.MicroBatchAccumulator([one, two], 1, max_norm=1, scaler=scaler)
@@ -72,7 +72,7 @@ def test_an_optimizer_without_an_overflow_is_still_clipped():
     assert (one.item(), two.item()) == (0, -1)
 
 
-def test_a_scale_that_changes_between_micro_batches_is_followed():
+def test_scale_can_change_between_micro_batches():
     weight, optimizer, scaler, micro_batches = one_weight(3)
     for gradient, scale in ((1, 4.0), (3, 64.0)):
         scaler.scale(weight.sum() * gradient).backward()
@@ -93,6 +93,6 @@ def test_unscaling_each_micro_batch_is_rejected():
 
 
 @pytest.mark.parametrize("scaler", [1024.0, True, torch.amp.GradScaler], ids=str)
-def test_what_is_no_scaler_is_rejected(scaler):
+def test_invalid_scaler_is_rejected(scaler):
     with pytest.raises(gq.InvalidArgumentError, match="scaler: expected a torch"):
         gqt.MicroBatchAccumulator([torch.nn.Parameter(torch.zeros(1))], 1, scaler=scaler)

@@ -1,4 +1,4 @@
-"""`MicroBatchAccumulator`: numbers that are not finite, limits of the norm, calls out of turn, and odd arguments."""
+"""`MicroBatchAccumulator`: non-finite values, norm clipping, out-of-order calls, and invalid arguments."""
 
 import copy
 import logging
@@ -17,11 +17,11 @@ gradients, expected, assert_close = factorisation.gradients, factorisation.expec
 
 pytestmark = [
     pytest.mark.frameworks,
-    pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),  # optimizers make tensors
+    pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),  # from the optimizers
 ]
 
 
-def test_a_micro_batch_that_is_not_finite_is_skipped_as_a_whole_and_counted():
+def test_nonfinite_micro_batch_is_skipped_entirely_and_counted():
     net = model()
     micro_batches = gqt.MicroBatchAccumulator(net.parameters(), 2)
     for ids, factor in ((BATCHES[0], 1.0), (BATCHES[1], float("inf")), (BATCHES[2], float("nan")), (BATCHES[3], 1.0)):
@@ -32,7 +32,7 @@ def test_a_micro_batch_that_is_not_finite_is_skipped_as_a_whole_and_counted():
     assert_close(gradients(net), expected(lambda grads: grads.mean(0), [BATCHES[0], BATCHES[3]]))
 
 
-def test_many_skipped_in_a_row_are_worth_a_warning(caplog):
+def test_many_consecutive_skips_log_one_warning(caplog):
     weight = torch.nn.Parameter(torch.zeros(1))
     micro_batches = gqt.MicroBatchAccumulator([weight], 2)
     with caplog.at_level(logging.WARNING, "gradquorum"):
@@ -44,7 +44,7 @@ def test_many_skipped_in_a_row_are_worth_a_warning(caplog):
     assert micro_batches.num_skipped == 25
 
 
-def test_nonfinite_is_rejected_or_carried_if_so_asked():
+def test_on_nonfinite_can_raise_or_keep_the_gradient():
     weight = torch.nn.Parameter(torch.zeros(1))
     for on_nonfinite in ("raise", "keep"):
         micro_batches = gqt.MicroBatchAccumulator([weight], 1, on_nonfinite=on_nonfinite, max_norm=1.0)
@@ -59,8 +59,8 @@ def test_nonfinite_is_rejected_or_carried_if_so_asked():
         assert micro_batches.num_accumulated() == micro_batches.num_skipped == 0
 
 
-@pytest.mark.parametrize("init_scale", [2.0, 2.0**120])  # the second one overflows until it has come down
-def test_grad_scaler_learns_of_what_is_skipped_and_training_continues(init_scale):
+@pytest.mark.parametrize("init_scale", [2.0, 2.0**120])  # The second scale overflows until the scaler reduces it.
+def test_grad_scaler_sees_skipped_micro_batches_and_training_continues(init_scale):
     net, plain = model(), model()
     optimizer = torch.optim.SGD(net.parameters(), lr=0.5 / 2**20)
     micro_batches = gqt.MicroBatchAccumulator(net.parameters(), 2)
@@ -89,7 +89,7 @@ def test_grad_scaler_learns_of_what_is_skipped_and_training_continues(init_scale
 
 
 @pytest.mark.parametrize("last", [1.0, float("inf")], ids=["held", "skipped"])
-def test_what_is_flushed_after_a_grad_scaler_is_unscaled_and_steps_without_it(last):
+def test_flush_after_a_grad_scaler_gives_unscaled_gradients(last):
     weight = torch.nn.Parameter(torch.zeros(2))
     optimizer = torch.optim.SGD([weight], lr=1.0)
     scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
@@ -123,7 +123,7 @@ def test_max_norm_scales_all_merged_gradients_down_together():
         net.zero_grad()
 
 
-def test_max_norm_of_complex_and_of_huge_numbers():
+def test_max_norm_clips_huge_complex_gradients():
     weight = torch.nn.Parameter(torch.zeros(2, dtype=torch.complex64))
     micro_batches = gqt.MicroBatchAccumulator([weight], 1, max_norm=5.0)
     weight.grad = torch.tensor([3e30 + 4e30j, 0j])
@@ -133,7 +133,7 @@ def test_max_norm_of_complex_and_of_huge_numbers():
 
 
 @pytest.mark.parametrize("size", [1e300, 1e-300])
-def test_max_norm_of_numbers_whose_squares_leave_float64(size):
+def test_max_norm_works_when_squares_overflow_or_underflow_float64(size):
     weight = torch.nn.Parameter(torch.zeros(2, dtype=torch.float64))
     other = torch.nn.Parameter(torch.zeros(0, 3, dtype=torch.float64))
     micro_batches = gqt.MicroBatchAccumulator([weight, other], 1, max_norm=size)
@@ -143,14 +143,14 @@ def test_max_norm_of_numbers_whose_squares_leave_float64(size):
     torch.testing.assert_close(weight.grad / size, torch.tensor([0.6, 0.8], dtype=torch.float64))
 
 
-def test_it_does_not_pickle_nor_copy():
+def test_pickle_and_deepcopy_raise():
     micro_batches = gqt.MicroBatchAccumulator([torch.nn.Parameter(torch.zeros(1))], 1)
     for each in (pickle.dumps, copy.deepcopy):
         with pytest.raises(TypeError, match="a MicroBatchAccumulator cannot be pickled"):
             each(micro_batches)
 
 
-def test_step_without_a_backward_pass_is_rejected():
+def test_step_without_backward_and_flush_without_step_are_rejected():
     net = model()
     micro_batches = gqt.MicroBatchAccumulator(net.parameters(), 2)
     with pytest.raises(gq.InvalidArgumentError, match=r"no parameter has a gradient; call backward\(\)"):
@@ -164,7 +164,7 @@ def test_step_without_a_backward_pass_is_rejected():
     assert net["out"].weight.grad is grad
 
 
-def test_a_gradient_that_cannot_be_right_changes_nothing():
+def test_out_of_range_index_is_rejected_and_nothing_changes():
     weight = torch.nn.Parameter(torch.zeros(5, 2))
     micro_batches = gqt.MicroBatchAccumulator([weight], 2)
     weight.grad = grad = torch.sparse_coo_tensor([[5], [0]], [1.0], (5, 2), check_invariants=False)
@@ -174,7 +174,7 @@ def test_a_gradient_that_cannot_be_right_changes_nothing():
     assert micro_batches.num_accumulated() == 0
 
 
-def test_a_micro_batch_that_is_skipped_or_rejected_decides_on_no_layout():
+def test_skipped_or_rejected_micro_batch_does_not_determine_the_layout():
     weight = torch.nn.Parameter(torch.zeros(5, 2))
     micro_batches = gqt.MicroBatchAccumulator([weight], 1, reduction_type="MEAN")
     weight.grad = torch.full((5, 2), float("nan"))
@@ -196,7 +196,7 @@ OTHERS = {
 
 @pytest.mark.parametrize("other", OTHERS)
 @pytest.mark.parametrize("sparse", [False, True])
-def test_a_parameter_that_was_replaced_is_rejected_and_nothing_is_lost(sparse, other):
+def test_changed_parameter_shape_or_dtype_is_rejected_and_nothing_is_lost(sparse, other):
     weight = torch.nn.Parameter(torch.zeros(5, 2))
     micro_batches = gqt.MicroBatchAccumulator([weight], 3)
     weight.grad = torch.ones(5, 2).to_sparse(1) if sparse else torch.ones(5, 2)
@@ -215,11 +215,11 @@ def test_a_parameter_that_was_replaced_is_rejected_and_nothing_is_lost(sparse, o
 
 @pytest.mark.skipif(not hasattr(torch.Tensor, "grad_dtype"), reason="this PyTorch has no grad_dtype")
 @pytest.mark.parametrize("sparse", [False, True])
-def test_gradients_are_merged_in_the_dtype_that_their_parameter_says(sparse):
+def test_gradients_are_merged_in_the_parameters_grad_dtype(sparse):
     weight = torch.nn.Parameter(torch.zeros(5, 2, dtype=torch.bfloat16))
     weight.grad_dtype = torch.float32
     micro_batches = gqt.MicroBatchAccumulator([weight], 2)
-    one = torch.full((5, 2), 1 + 2.0**-20)  # of which bfloat16 would keep the 1
+    one = torch.full((5, 2), 1 + 2.0**-20)  # bfloat16 would round this to 1.
     for _ in range(2):
         weight.grad = one.to_sparse(1) if sparse else one.clone()
         done = micro_batches.step()
@@ -228,7 +228,7 @@ def test_gradients_are_merged_in_the_dtype_that_their_parameter_says(sparse):
 
 
 @pytest.mark.skipif(not hasattr(torch.Tensor, "grad_dtype"), reason="this PyTorch has no grad_dtype")
-def test_a_gradient_of_another_dtype_is_rejected_where_pytorch_takes_any():
+def test_gradient_of_another_dtype_is_rejected_when_grad_dtype_is_none():
     weight = torch.nn.Parameter(torch.zeros(5, 2))
     weight.grad_dtype = None
     micro_batches = gqt.MicroBatchAccumulator([weight], 2)
@@ -240,7 +240,7 @@ def test_a_gradient_of_another_dtype_is_rejected_where_pytorch_takes_any():
 
 
 @pytest.mark.parametrize("again", ["flush", "step"])
-def test_a_merge_that_fails_loses_nothing(again):
+def test_failed_merge_loses_no_gradients(again):
     weight = torch.nn.Parameter(torch.zeros(1))
     micro_batches = gqt.MicroBatchAccumulator([weight], 2)
     weight.grad = torch.tensor([1.0])
@@ -258,7 +258,7 @@ def test_a_merge_that_fails_loses_nothing(again):
     assert weight.grad.item() == 2
 
 
-def test_gradients_are_scaled_down_once_although_the_device_had_no_memory_for_them(monkeypatch):
+def test_gradients_are_clipped_only_once_after_a_device_out_of_memory_error(monkeypatch):
     first, second = (torch.nn.Parameter(torch.zeros(2, 1)) for _ in range(2))
     micro_batches = gqt.MicroBatchAccumulator([first, second], 1, reduction_type="SUM", max_norm=1.0)
     first.grad, second.grad = torch.full((2, 1), 3.0), torch.full((2, 1), 4.0)
@@ -275,7 +275,7 @@ def test_gradients_are_scaled_down_once_although_the_device_had_no_memory_for_th
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt, MemoryError])
-def test_a_merge_that_is_interrupted_when_its_blocks_are_consumed_loses_nothing(monkeypatch, error):
+def test_merge_interrupted_after_consuming_its_blocks_loses_no_gradients(monkeypatch, error):
     weight = torch.nn.Parameter(torch.zeros(50_000, 64))
     micro_batches = gqt.MicroBatchAccumulator([weight], 3, max_norm=1e9)
     rows = torch.arange(64.0) + torch.arange(40_000.0)[:, None]
@@ -322,12 +322,12 @@ LEAF = torch.nn.Parameter(torch.zeros(2))
     ],
     ids=range(17),
 )
-def test_odd_arguments_are_rejected(params, steps, options, words):
+def test_invalid_arguments_are_rejected(params, steps, options, words):
     with pytest.raises(gq.InvalidArgumentError, match=words):
         gqt.MicroBatchAccumulator(params, steps, **options)
 
 
-def test_weight_without_that_reduction_is_rejected_and_nothing_changes():
+def test_weight_without_mean_by_weight_is_rejected_and_nothing_changes():
     weight = torch.nn.Parameter(torch.zeros(1))
     micro_batches = gqt.MicroBatchAccumulator([weight], 1)
     weight.grad = torch.ones(1)

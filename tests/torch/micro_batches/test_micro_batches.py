@@ -16,7 +16,7 @@ gradients, expected, assert_close = factorisation.gradients, factorisation.expec
 
 pytestmark = [
     pytest.mark.frameworks,
-    pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),  # optimizers make tensors
+    pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),  # from the optimizers
 ]
 
 
@@ -24,7 +24,7 @@ REDUCTIONS = {"MEAN_BY_COUNT": lambda grads: grads.mean(0), "SUM": lambda grads:
 
 
 @pytest.mark.parametrize("reduction", REDUCTIONS)
-def test_merged_gradients_are_those_of_one_batch(reduction):
+def test_merged_gradients_are_the_mean_or_sum_of_the_micro_batches(reduction):
     net = model()
     micro_batches = gqt.MicroBatchAccumulator(net.parameters(), 4, reduction_type=reduction)
     for i, ids in enumerate(BATCHES):
@@ -59,7 +59,7 @@ def test_mean_by_weight_weighs_micro_batches_of_unequal_size():
 
 
 @pytest.mark.filterwarnings("error")
-def test_what_is_left_is_divided_by_its_own_count():
+def test_flush_divides_the_remaining_micro_batches_by_their_own_count():
     weight = torch.nn.Parameter(torch.zeros(1))
     micro_batches = gqt.MicroBatchAccumulator([weight], 4)
     merged = []
@@ -84,7 +84,7 @@ def test_layer_called_twice_in_one_micro_batch_counts_once():
     np.testing.assert_array_equal(embedding.weight.grad.values(), [[1], [2], [1]])
 
 
-def test_a_parameter_without_gradients_has_none_and_counts_as_zero_where_it_has_one():
+def test_missing_gradient_counts_as_zero_and_unused_parameter_keeps_none():
     one, two, number = (torch.nn.Parameter(torch.zeros(size)) for size in ((2,), (2,), ()))
     micro_batches = gqt.MicroBatchAccumulator([one, two, number], 2)
     one.grad, number.grad = torch.ones(2), torch.tensor(3.0)
@@ -97,7 +97,7 @@ def test_a_parameter_without_gradients_has_none_and_counts_as_zero_where_it_has_
     assert number.grad.item() == 1.5
 
 
-def test_a_parameter_whose_gradients_have_no_rows_gets_one_without_rows():
+def test_empty_sparse_gradients_merge_to_an_empty_sparse_gradient():
     one, two = (torch.nn.Parameter(torch.zeros(5, 2)) for _ in range(2))
     micro_batches = gqt.MicroBatchAccumulator([one, two], 2)
     for _ in range(2):
@@ -114,7 +114,7 @@ def test_a_parameter_whose_gradients_have_no_rows_gets_one_without_rows():
     assert two.grad._nnz() == 0
 
 
-def test_a_parameter_with_sparse_and_dense_gradients_in_turn_gets_their_mean():
+def test_mixed_sparse_and_dense_gradients_are_averaged():
     weight = torch.nn.Parameter(torch.zeros(5, 2))
     micro_batches = gqt.MicroBatchAccumulator([weight], 2)
     torch.nn.functional.embedding(torch.tensor([1, 1]), weight, sparse=True).sum().backward()
@@ -131,7 +131,7 @@ def test_a_parameter_with_sparse_and_dense_gradients_in_turn_gets_their_mean():
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float64])
-def test_dtypes_are_those_of_the_parameters(dtype):
+def test_merged_gradients_have_the_dtype_of_their_parameters(dtype):
     net = model(dtype)
     micro_batches = gqt.MicroBatchAccumulator(net.parameters(), 2)
     for ids in BATCHES[:2]:
@@ -140,7 +140,7 @@ def test_dtypes_are_those_of_the_parameters(dtype):
     assert {p.grad.dtype for p in net.parameters()} == {dtype}
 
 
-def test_half_precision_is_added_up_in_single_precision():
+def test_half_precision_is_summed_in_single_precision():
     weight = torch.nn.Parameter(torch.zeros(1, dtype=torch.float16))
     micro_batches = gqt.MicroBatchAccumulator([weight], 2)
     for _ in range(2):
@@ -149,7 +149,7 @@ def test_half_precision_is_added_up_in_single_precision():
     assert weight.grad.item() == 40000
 
 
-def test_what_is_held_is_proportional_to_distinct_rows():
+def test_memory_is_proportional_to_the_number_of_distinct_rows():
     embedding = torch.nn.Embedding(100_000, 16, sparse=True)
     micro_batches = gqt.MicroBatchAccumulator(embedding.parameters(), 1000)
     ids = torch.randint(1000, (4096,))
@@ -161,7 +161,7 @@ def test_what_is_held_is_proportional_to_distinct_rows():
 
 
 @pytest.mark.parametrize("steps", [2, 7, 8])
-def test_second_half_needs_no_more_memory_and_the_sum_is_bitwise_identical_to_sequential_addition(steps):
+def test_log_is_compacted_halfway_and_the_sum_is_bitwise_identical_to_a_serial_sum(steps):
     rng = np.random.default_rng(3)
     weight = torch.nn.Parameter(torch.empty(5000, 64))
     micro_batches = gqt.MicroBatchAccumulator([weight], steps, reduction_type="SUM")
@@ -172,7 +172,7 @@ def test_second_half_needs_no_more_memory_and_the_sum_is_bitwise_identical_to_se
             weight.grad = torch.sparse_coo_tensor(ids[None], torch.from_numpy(rows), (5000, 64), check_invariants=False)
             done = micro_batches.step()
             total[ids] += rows
-            if 1 < k == half:  # what is held is one merged block
+            if 1 < k == half:  # The log has been compacted to one block.
                 assert round_of(micro_batches._group).held_bytes < 1.2 * total.nbytes
         assert done
         np.testing.assert_array_equal(weight.grad.to_dense(), total)
@@ -180,7 +180,7 @@ def test_second_half_needs_no_more_memory_and_the_sum_is_bitwise_identical_to_se
 
 
 @pytest.mark.linux
-def test_rounds_are_of_this_process_also_after_connect(server):
+def test_accumulator_stays_in_process_after_connect(server):
     gq.connect(server.address)
     try:
         micro_batches = gqt.MicroBatchAccumulator([torch.nn.Parameter(torch.zeros(1))], 1)
@@ -194,7 +194,7 @@ def test_rounds_are_of_this_process_also_after_connect(server):
     st.integers(1, 4),
     st.sampled_from(["MEAN_BY_COUNT", "SUM"]),
 )
-def test_any_sequence_of_micro_batches_gives_their_sums(batches, steps, reduction):
+def test_any_sequence_of_micro_batches_gives_their_sum_or_mean(batches, steps, reduction):
     embedding = torch.nn.Embedding(10, 1, sparse=True)
     micro_batches = gqt.MicroBatchAccumulator(embedding.parameters(), steps, reduction_type=reduction)
     held = []

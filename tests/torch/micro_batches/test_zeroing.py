@@ -1,4 +1,4 @@
-"""`MicroBatchAccumulator` after the optimizer's step: gradients zeroed, zeroed in place, or forgotten."""
+"""`MicroBatchAccumulator` after the optimizer's step, with gradients set to None, zeroed in place, or not zeroed."""
 
 import weakref
 
@@ -11,7 +11,7 @@ torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
 pytestmark = [
     pytest.mark.frameworks,
-    pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),  # optimizers make tensors
+    pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled"),  # from the optimizers
 ]
 
 
@@ -21,7 +21,7 @@ def test_forgotten_zero_grad_is_rejected_and_nothing_changes(sparse):
     micro_batches = gqt.MicroBatchAccumulator(embedding.parameters(), 1)
     embedding(torch.tensor([1])).sum().backward()
     assert micro_batches.step()
-    embedding(torch.tensor([1])).sum().backward()  # adds to what was merged
+    embedding(torch.tensor([1])).sum().backward()  # This adds to the merged gradient.
     with pytest.raises(
         gq.InvalidArgumentError, match=r"merged gradient of the previous step; call optimizer\.zero_grad\(\)"
     ):
@@ -32,7 +32,7 @@ def test_forgotten_zero_grad_is_rejected_and_nothing_changes(sparse):
 
 @pytest.mark.parametrize("sparse", [True, False])
 @pytest.mark.parametrize("reduction", ["MEAN_BY_COUNT", "SUM"])
-def test_gradients_that_are_zeroed_in_place_are_added_to_and_right(sparse, reduction):
+def test_gradients_zeroed_in_place_accumulate_correctly(sparse, reduction):
     used, unused = (torch.nn.Embedding(5, 1, sparse=sparse) for _ in range(2))
     optimizer = torch.optim.SGD([used.weight, unused.weight], lr=0.0)
     micro_batches = gqt.MicroBatchAccumulator([used.weight, unused.weight], 2, reduction_type=reduction)
@@ -50,7 +50,7 @@ def test_gradients_that_are_zeroed_in_place_are_added_to_and_right(sparse, reduc
         assert not micro_batches.flush()
 
 
-def test_no_hook_stays_and_what_was_handed_out_is_freed():
+def test_hooks_do_not_pile_up_and_merged_gradients_are_freed():
     weight = torch.nn.Parameter(torch.zeros(2))
     micro_batches = gqt.MicroBatchAccumulator([weight], 1)
     for _ in range(2):
@@ -65,7 +65,7 @@ def test_no_hook_stays_and_what_was_handed_out_is_freed():
     assert not weight._backward_hooks
 
 
-def test_a_dropped_accumulator_leaves_no_hook_on_its_parameters():
+def test_deleted_accumulator_leaves_no_hook_on_its_parameters():
     embedding = torch.nn.Embedding(5, 1, sparse=True)
     for _ in range(3):
         micro_batches = gqt.MicroBatchAccumulator(embedding.parameters(), 1)

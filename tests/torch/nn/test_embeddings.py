@@ -1,4 +1,4 @@
-"""`Embedding` and `EmbeddingBag` give PyTorch's outputs and gradients, and hold no table."""
+"""`Embedding` and `EmbeddingBag` give PyTorch's outputs and gradients without storing the table themselves."""
 
 import copy
 
@@ -31,7 +31,7 @@ def assert_like_torch(params, kind, options, *args, factors=None):
     """Compare the output and all gradients of one call with those of PyTorch's module."""
     ours = getattr(gqt, kind)(params, "table", **options)
     theirs = getattr(nn, kind).from_pretrained(tensor(TABLE), freeze=False, **options)
-    if args[0].ndim == 2:  # The option is documented to be ignored then, but PyTorch 2.6 drops the last bag.
+    if args[0].ndim == 2:  # The option is documented as ignored for 2-D ids, but PyTorch 2.6 drops the last bag.
         theirs.include_last_offset = False
     results = []
     for module in ours, theirs:
@@ -46,7 +46,7 @@ def assert_like_torch(params, kind, options, *args, factors=None):
 
 @pytest.mark.parametrize("padding_idx", [None, 0, 7, -1])
 @pytest.mark.parametrize("dtype", [torch.int32, torch.int64])
-def test_embedding_is_pytorchs(params, dtype, padding_idx):
+def test_embedding_matches_pytorch(params, dtype, padding_idx):
     for ids in 7, [], [[], []], [7, 7], [9, 7, 0, 7, 3], [[[1, 7], [9, 1]], [[2, 2], [7, 1]]]:
         assert_like_torch(params, "Embedding", {"padding_idx": padding_idx}, tensor(ids, dtype=dtype))
     assert_like_torch(params, "Embedding", {"padding_idx": padding_idx}, tensor([[1, 7], [9, 1]], dtype=dtype).T)
@@ -55,7 +55,7 @@ def test_embedding_is_pytorchs(params, dtype, padding_idx):
 @pytest.mark.parametrize("padding_idx", [None, 7, -1])
 @pytest.mark.parametrize("last", [False, True])
 @pytest.mark.parametrize("mode", ["sum", "mean", "max", "weighted", "learned"])
-def test_embedding_bag_is_pytorchs(params, mode, last, padding_idx):
+def test_embedding_bag_matches_pytorch(params, mode, last, padding_idx):
     has_factors = mode in ("weighted", "learned")
     options = {"mode": "sum" if has_factors else mode, "include_last_offset": last, "padding_idx": padding_idx}
     batches = [([[1, 7, 1], [7, 7, 7], [9, 0, 1]], None), ([7, 3, 3, 9, 7, 1], [0, 0, 1, 4, 4, 6]), ([], [0, 0])]
@@ -68,7 +68,7 @@ def test_embedding_bag_is_pytorchs(params, mode, last, padding_idx):
 
 
 @pytest.mark.parametrize("mode", ["sum", "mean", "max"])
-def test_batch_without_bags_gives_a_gradient_without_rows(params, mode):
+def test_empty_batch_gives_an_empty_gradient(params, mode):
     bag, none = gqt.EmbeddingBag(params, "table", mode=mode), torch.zeros(0, dtype=torch.int64)
     for output in bag(none.view(0, 4)), bag(none, none):
         assert output.shape == (0, 3)
@@ -76,7 +76,7 @@ def test_batch_without_bags_gives_a_gradient_without_rows(params, mode):
     assert bag.weight.grad._nnz() == 0
 
 
-def test_penalty_on_a_gradient_is_pytorchs(params):
+def test_gradient_penalty_matches_pytorch(params):
     grads = []
     for module in gqt.EmbeddingBag(params, "table"), nn.EmbeddingBag.from_pretrained(tensor(TABLE), freeze=False):
         output = module(tensor([[1, 7], [7, 2]]))
@@ -86,7 +86,7 @@ def test_penalty_on_a_gradient_is_pytorchs(params):
     torch.testing.assert_close(*grads)
 
 
-def test_gradients_add_up_until_zero_grad_and_only_backward_leaves_any(group, params):
+def test_gradients_accumulate_until_zero_grad_and_come_only_from_backward(group, params):
     model = nn.ModuleList([gqt.Embedding(params, "table"), gqt.EmbeddingBag(params, "table", mode="sum")])
     for set_to_none in True, False:
         model[0](tensor([5])).sum().backward()
@@ -96,7 +96,7 @@ def test_gradients_add_up_until_zero_grad_and_only_backward_leaves_any(group, pa
         assert not model[0](tensor([8])).requires_grad
     ids = tensor([1, 2])
     output = model[0](ids)
-    ids.fill_(9)  # as a loader that reuses its buffer does
+    ids.fill_(9)  # A data loader may reuse its buffer like this.
     output.sum().backward()
     (model[0](tensor([2, 3])).sum() + model[1](tensor([[3, 3]])).sum()).backward()
     gqt.apply_grad(group, model)
@@ -105,7 +105,7 @@ def test_gradients_add_up_until_zero_grad_and_only_backward_leaves_any(group, pa
     assert (merged["table"].indices.tolist(), merged["table"].values[:, 0].tolist()) == ([1, 2, 3], [1, 2, 3])
 
 
-def test_weight_describes_the_table_but_cannot_be_computed_with(params):
+def test_weight_exposes_metadata_but_rejects_computation(params):
     module = gqt.EmbeddingBag(params, "table", padding_idx=-1).to("cpu").double()
     weight = module.weight
     assert (weight.shape, weight.dtype, weight.device.type, weight.numel()) == ((10, 3), torch.float64, "cpu", 30)

@@ -1,4 +1,4 @@
-"""Lookups without a gradient, which bring all rows up to date once that pays; and steps of many tables."""
+"""Lookups without a gradient bring all rows up to date once that is cheaper. Steps batch all tables into one call."""
 
 import pytest
 
@@ -19,7 +19,7 @@ def rank_all(model):
     return first
 
 
-def test_ranking_computes_no_row_twice_and_rounds_like_any_read_of_the_whole_table(monkeypatch):
+def test_ranking_brings_rows_up_to_date_once_and_rounds_like_a_full_read(monkeypatch):
     saving, optimizer = trained()
     train(saving, optimizer, 1, after_step=saving.state_dict)
     train(saving, optimizer)
@@ -44,7 +44,7 @@ def test_ranking_computes_no_row_twice_and_rounds_like_any_read_of_the_whole_tab
         lambda weight, optimizer: nn.functional.embedding(IDS, weight, max_norm=0.1),
     ],
 )
-def test_evaluation_sees_any_write_after_an_earlier_one(write):
+def test_evaluation_sees_writes_made_since_the_previous_evaluation(write):
     results = []
     for is_ours in True, False:
         model, optimizer = trained(is_ours)
@@ -68,7 +68,7 @@ def test_bad_id_raises_as_in_pytorch(name, prepare, bad_id):
     assert errors[0] == errors[1]
 
 
-def test_all_tables_step_in_one_call_of_the_core(monkeypatch):
+def test_all_tables_are_updated_in_one_engine_call(monkeypatch):
     model, optimizer = trained()
     train(model, optimizer, 100)  # The first steps often empty the backlog.
     model.state_dict()
@@ -80,7 +80,7 @@ def test_all_tables_step_in_one_call_of_the_core(monkeypatch):
 
 
 @pytest.mark.parametrize("is_enabled", [False, True])
-def test_table_that_cannot_gain_stays_plain_and_goes_into_the_one_fused_call(is_enabled, monkeypatch, request):
+def test_small_table_stays_plain_and_joins_the_single_fused_call(is_enabled, monkeypatch, request):
     model = nn.Sequential(nn.Embedding(6040, 32), nn.Linear(32, 1))
     if is_enabled:
         gqt.enable(quiet=True)

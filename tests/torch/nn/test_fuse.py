@@ -1,4 +1,4 @@
-"""`fuse`: PyTorch's outputs, gradients and errors, with a `.grad` that is merged from the start."""
+"""`fuse` keeps PyTorch's outputs, gradients and errors, but produces a `.grad` without duplicate ids."""
 
 import copy
 import pickle
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:Sparse invariant checks")
 
 IDS = tensor([[7, 3, 7], [3, 1, 7]])
 DROPS_THE_LAST_BAG = len(nn.functional.embedding_bag(IDS, torch.ones(10, 1), include_last_offset=True)) < len(IDS)
-"""PyTorch 2.6 does so for ids in two dimensions, for which it should ignore that option."""
+"""PyTorch 2.6 drops the last bag of 2-D ids with `include_last_offset`, although it should ignore that option."""
 
 
 def twins(kind=nn.EmbeddingBag, **options):
@@ -39,7 +39,7 @@ def assert_same(plain, ours, loss_of):
 
 
 def random_call(rng, mode, dtype, include_last_offset):
-    """Return the arguments of a call, in any of its forms; some bags are empty."""
+    """Return random arguments for an `EmbeddingBag` call, in any supported form. Some bags are empty."""
     count, kind = int(rng.integers(40)), (torch.int64, torch.int32)[rng.integers(2)]
     ids, offsets = tensor(rng.integers(10, size=count), dtype=kind), None
     if rng.random() < 0.3:
@@ -85,7 +85,7 @@ def test_random_bags_give_pytorchs_outputs_and_gradients(mode, padding_idx, incl
         assert mode == "max" or ids_of(fused) == touched
 
 
-def test_bag_that_is_used_twice_or_in_two_passes_is_still_merged():
+def test_gradient_stays_merged_across_repeated_calls_and_backward_passes():
     plain, fused = twins(mode="sum")
     assert_same(plain, fused, lambda bag: (bag(IDS) * bag(IDS + 2)).sum())
     assert ids_of(fused) == [1, 3, 5, 7, 9]
@@ -102,7 +102,7 @@ def test_clipping_gives_the_same_merged_gradient():
     assert torch.equal(fused.weight.grad.values(), plain.weight.grad.values())
 
 
-def test_padding_that_is_set_later_may_count_from_the_end():
+def test_negative_padding_idx_can_be_set_after_fusing():
     plain, fused = twins()
     plain.padding_idx = fused.padding_idx = -3
     assert_same(plain, fused, lambda bag: bag(IDS).sum())
@@ -128,7 +128,7 @@ def test_model_keeps_its_class_and_state_and_its_copies_are_fused():
 
 
 @pytest.mark.parametrize("is_global", [False, True])
-def test_users_hooks_change_the_output_and_get_its_gradient(is_global):
+def test_user_forward_hooks_affect_the_output_and_the_gradient(is_global):
     plain, _ = twins(mode="sum")
     ours = copy.deepcopy(plain)
     registers = [plain.register_forward_hook, ours.register_forward_hook]
@@ -173,13 +173,13 @@ def nested(bag):
     ],
     ids=["bfloat16", "max_norm", "dense", "subclass", "learned weights", "nested", "compiled", "compiled caller"],
 )
-def test_what_the_kernels_do_not_cover_stays_pytorchs(options, loss_of):
+def test_unsupported_cases_fall_back_to_pytorch(options, loss_of):
     plain, fused = twins(**options)
     assert_same(plain, fused, loss_of)
     assert fused.weight.grad.layout is plain.weight.grad.layout
 
 
-def test_model_whose_bags_are_all_dense_is_warned_of(caplog):
+def test_warns_if_no_bag_is_sparse(caplog):
     gqt.fuse(nn.ModuleList([nn.EmbeddingBag(1, 1), nn.EmbeddingBag(1, 1, sparse=True)])), gqt.fuse(nn.Linear(1, 1))
     assert not caplog.text
     gqt.fuse(nn.EmbeddingBag(1, 1))
@@ -204,7 +204,7 @@ def test_activation_checkpoints_work(use_reentrant):
     assert ids_of(fused) == [1, 3, 7]
 
 
-def test_penalty_on_the_gradient_of_the_table_is_that_of_a_dense_one():
+def test_gradient_penalty_matches_a_dense_embedding():
     _, fused = twins(dtype=torch.float64)
     dense = nn.Embedding.from_pretrained(fused.weight.detach(), freeze=False)
     for module, output in (fused, fused(IDS)), (dense, dense(IDS).mean(1)):
@@ -215,7 +215,7 @@ def test_penalty_on_the_gradient_of_the_table_is_that_of_a_dense_one():
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize(("ids", "offsets"), [([1, 10], [0]), ([1, -1], [0]), ([1, 2], [1]), ([1, 2], [0, 3])])
-def test_ids_outside_the_table_and_offsets_that_do_not_fit_raise_as_in_pytorch(ids, offsets, dtype):
+def test_out_of_range_ids_and_invalid_offsets_raise_as_in_pytorch(ids, offsets, dtype):
     errors = []
     for bag in twins(dtype=dtype):
         with pytest.raises(RuntimeError) as caught:
@@ -224,14 +224,14 @@ def test_ids_outside_the_table_and_offsets_that_do_not_fit_raise_as_in_pytorch(i
     assert errors[0] == errors[1]
 
 
-def test_offsets_that_descend_are_rejected_also_where_pytorch_would_read_on():
+def test_decreasing_offsets_and_non_module_arguments_are_rejected():
     with pytest.raises(RuntimeError, match="offsets: must not decrease, got 1 after 2 at index 2"):
         twins(dtype=torch.float64)[1](tensor([1, 2, 3]), offsets=tensor([0, 2, 1]))
     with pytest.raises(gq.InvalidArgumentError, match=r"expected a torch\.nn\.Module, got list"):
         gqt.fuse([])
 
 
-def test_replica_of_a_fused_model_computes_the_same():
+def test_replica_of_a_fused_model_gives_the_same_loss_and_gradients():
     model = nn.Sequential(twins()[1])
     _, params = gqt.make_parameters(model, gq.optim.SGD(0.1))
     assert_same(model, gqt.make_replica(model, params), lambda one: one(IDS).square().sum())
@@ -244,7 +244,7 @@ def ids_of_its_gradient(model, ids):
 
 @pytest.mark.linux
 @pytest.mark.parametrize("num_workers", [0, 1])
-def test_workers_of_a_pool_are_fused_whether_or_not_the_model_is(num_workers):
+def test_pool_workers_are_fused_even_if_the_model_is_not(num_workers):
     for model in twins():
         hooks = dict(model._forward_hooks)
         with gqt.WorkerPool(model, num_workers, batches_per_step=1) as pool:

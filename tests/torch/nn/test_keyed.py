@@ -36,7 +36,7 @@ def saved_and_loaded(thing, **options):
 @pytest.mark.linux
 @each_optimizer
 @pytest.mark.parametrize("mode", ["mean", "sum"])
-def test_training_equals_that_of_fixed_tables(make_optimizer, mode):
+def test_training_matches_fixed_size_tables(make_optimizer, mode):
     keyed = Model(mode=mode).double()
     fixed = copy.deepcopy(keyed)
     options = {"freeze": False, "sparse": True, "padding_idx": 1}
@@ -108,7 +108,7 @@ def test_padding_is_an_id_that_reads_as_zeros_and_gets_no_gradient(padding_idx):
 
 
 @pytest.mark.linux
-def test_assign_freezing_and_increments():
+def test_frozen_table_keeps_assigned_rows_and_export_since_returns_updated_rows():
     model = Model()
     model.tags.assign([2**64 - 1], torch.ones(1, 3))
     model.tags.requires_grad_(False)
@@ -119,7 +119,7 @@ def test_assign_freezing_and_increments():
 
 
 @pytest.mark.linux
-def test_each_optimizer_has_its_own_state_which_outlasts_a_change_of_dtype():
+def test_each_optimizer_has_its_own_state_and_keeps_it_after_a_dtype_change():
     table = gqt.KeyedEmbedding(1)
     first, second = (optim.Adagrad(table.parameters()) for _ in range(2))
     for optimizer in first, second, optim.SGD(table.parameters()), first:
@@ -133,7 +133,7 @@ def test_each_optimizer_has_its_own_state_which_outlasts_a_change_of_dtype():
 
 
 @pytest.mark.linux
-def test_half_precision_is_for_the_output_and_the_table_keeps_its_own():
+def test_half_precision_affects_the_output_but_not_the_stored_rows():
     table = copy.deepcopy(gqt.KeyedEmbedding(1, init=None).bfloat16())
     (rows := table([7])).sum().backward()
     optim.SGD(table.parameters(), 1.001).step()
@@ -144,7 +144,7 @@ def test_half_precision_is_for_the_output_and_the_table_keeps_its_own():
 def test_pytorchs_clipping_scaler_hooks_and_anomaly_detection_see_the_gradient():
     table, scaler, kept = gqt.KeyedEmbedding(1, init=None), torch.amp.GradScaler("cpu"), []
     optimizer = optim.SGD(table.parameters(), 1.0)
-    table.weight.register_hook(kept.append)  # so autograd must clone it
+    table.weight.register_hook(kept.append)  # The hook keeps a reference, so autograd must clone the gradient.
     with torch.autograd.set_detect_anomaly(True):
         scaler.scale(table([-1] * 3 + [9] * 4).sum()).backward()
     scaler.unscale_(optimizer)
@@ -172,7 +172,7 @@ def test_other_optimizers_and_options_are_rejected(make_optimizer):
 
 
 @pytest.mark.linux
-def test_step_without_memory_changes_nothing_and_can_be_repeated(monkeypatch):
+def test_step_that_runs_out_of_memory_changes_nothing_and_can_be_retried(monkeypatch):
     model = nn.ModuleList([nn.Linear(1, 1), gqt.KeyedEmbedding(1), gqt.KeyedEmbedding(1024)])
     optimizer = optim.SparseAdam(model.parameters())
     (model[0](model[1]([3])).sum() + model[2](torch.arange(1024)).sum()).backward()
@@ -220,7 +220,7 @@ def test_bad_input_is_rejected_and_changes_nothing():
 
 @pytest.mark.linux
 @pytest.mark.parametrize("through", ["micro-batches", "take", "take_grad"])
-def test_gradients_that_go_through_a_round_are_those_that_autograd_adds(through):
+def test_gradients_merged_by_an_accumulator_match_autograd_accumulation(through):
     model, plain = Model(), Model()
     micro_batches = gqt.MicroBatchAccumulator(model.parameters(), 2, reduction_type="SUM")
     group = gq.AccumulatorGroup(gqt.module_specs(model, "SUM"))
@@ -239,7 +239,7 @@ def test_gradients_that_go_through_a_round_are_those_that_autograd_adds(through)
 
 
 @pytest.mark.linux
-def test_replica_trains_like_the_model_and_its_rows_come_back():
+def test_replica_trains_like_the_model_and_load_parameters_copies_its_rows():
     model, plain = (Model(admit_after=2, evict_after=3) for _ in range(2))
     for one in model, plain:
         one.user.assign(BATCHES[0], torch.ones(6, 3))
@@ -260,7 +260,7 @@ def test_replica_trains_like_the_model_and_its_rows_come_back():
 
 
 @pytest.mark.parametrize("kind", [gqt.KeyedEmbedding, gqt.KeyedEmbeddingBag])
-def test_arguments_left_over_from_pytorchs_embeddings_are_named(kind):
+def test_error_names_leftover_nn_embedding_arguments(kind):
     with pytest.raises(TypeError, match=r"got \(100, 8\); omit num_embeddings"):
         kind(100, 8)
     with pytest.raises(TypeError, match=r"got \(8, sparse=True\); omit .* sparse="):
@@ -275,7 +275,7 @@ def test_gradient_has_a_norm():
 
 
 @pytest.mark.linux
-def test_from_pretrained_has_the_rows_and_is_frozen_like_pytorchs():
+def test_from_pretrained_stores_the_rows_and_freezes_by_default():
     table = gqt.KeyedEmbedding.from_pretrained([-1, 7], torch.eye(2, dtype=torch.float64))
     assert_same(table([-1, 7]), torch.eye(2, dtype=torch.float64))
     assert 2**64 - 1 in table and torch.tensor(7) in table and 8 not in table and not table.weight.requires_grad
@@ -286,7 +286,7 @@ def test_from_pretrained_has_the_rows_and_is_frozen_like_pytorchs():
 
 @pytest.mark.linux
 @pytest.mark.parametrize("after", ["a step", "loading the model", "loading the optimizer", "deepcopy"])
-def test_remove_drops_the_optimizers_state_wherever_it_is(after):
+def test_remove_drops_optimizer_state_after_a_step_load_or_copy(after):
     table = gqt.KeyedEmbedding(1)
     optimizer = optim.Adagrad(table.parameters())
     table([1, 2, 2]).sum().backward()
@@ -307,7 +307,7 @@ def test_remove_drops_the_optimizers_state_wherever_it_is(after):
 
 @pytest.mark.linux
 @pytest.mark.parametrize("mode", [torch.no_grad, torch.inference_mode])
-def test_write_to_a_state_dict_is_reported_unless_that_is_loaded(mode):
+def test_writing_to_a_state_dict_warns_unless_it_is_then_loaded(mode):
     table = gqt.KeyedEmbedding.from_pretrained([1], [[1.0]])
     for use in lambda: table([1]), table.state_dict, table.export_rows:
         with mode():
@@ -337,7 +337,7 @@ def test_assigned_rows_are_cast():
 
 @pytest.mark.linux
 @pytest.mark.parametrize("mode", [None, "sum", "mean", "max"])
-def test_jagged_ids_give_what_pytorchs_modules_give(mode):
+def test_jagged_ids_match_pytorch(mode):
     rows, offsets = torch.arange(8.0).view(4, 2), torch.tensor([0, 3, 3, 5])
     inputs = [torch.nested.nested_tensor_from_jagged(torch.tensor([0, 3, 3, 1, 2]), offsets)]
     if mode == "sum":
@@ -357,7 +357,7 @@ def test_jagged_ids_give_what_pytorchs_modules_give(mode):
 
 @pytest.mark.linux
 @pytest.mark.parametrize("kind", [optim.Adagrad, optim.RowWiseAdagrad, optim.SparseAdam])
-def test_damaged_state_of_an_optimizer_is_rejected_and_changes_nothing(kind):
+def test_corrupt_optimizer_state_is_rejected_and_changes_nothing(kind):
     table = gqt.KeyedEmbedding(2)
     optimizer = kind(table.parameters())
     optimizer.load_state_dict(optimizer.state_dict())
@@ -375,7 +375,7 @@ def test_damaged_state_of_an_optimizer_is_rejected_and_changes_nothing(kind):
 
 @pytest.mark.linux
 @pytest.mark.parametrize("collect", [set, frozenset, iter, lambda ids: dict.fromkeys(ids).keys()])
-def test_remove_takes_ids_without_an_order(collect):
+def test_remove_accepts_sets_and_iterators(collect):
     table = gqt.KeyedEmbedding.from_pretrained([1, 2, -1], torch.ones(3, 1), freeze=False)
     group, params = gqt.make_parameters(table, gq.optim.SGD())
     with group, params:
@@ -400,7 +400,7 @@ class Extended(gqt.KeyedEmbedding):
 
 
 @pytest.mark.linux
-def test_own_tensors_and_layers_of_a_subclass_are_saved_and_loaded(tmp_path):
+def test_subclass_tensors_and_submodules_are_saved_and_loaded(tmp_path):
     model, from_state, from_folder = (nn.Sequential(Extended()) for _ in range(3))
     gqt.save_checkpoint(tmp_path, model)
     gqt.load_checkpoint(tmp_path, from_folder)
@@ -410,7 +410,7 @@ def test_own_tensors_and_layers_of_a_subclass_are_saved_and_loaded(tmp_path):
 
 
 @pytest.mark.linux
-def test_state_from_0_4_0_without_the_tensors_of_a_subclass_loads_with_a_warning(caplog):
+def test_state_from_0_4_0_without_subclass_tensors_loads_with_a_warning(caplog):
     state = Extended().state_dict()
     del state["scale"], state["shift"]
     loaded = Extended()

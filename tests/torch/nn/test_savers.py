@@ -1,4 +1,4 @@
-"""What the usual savers write of a model with keyed tables can be loaded again."""
+"""Models with keyed tables can be saved and reloaded with the common libraries."""
 
 import warnings
 
@@ -60,7 +60,7 @@ def test_accelerate_saves_all_tensors_and_resumes(tmp_path):
 
 
 @pytest.mark.linux
-def test_state_loads_without_its_empty_tensors_but_not_without_others():
+def test_only_empty_tensors_may_be_missing_from_a_state_dict():
     model = trained()
     state = {key: one for key, one in model.state_dict().items() if one.numel() or key == "waiting.ids"}
     loaded = Tables()
@@ -72,7 +72,7 @@ def test_state_loads_without_its_empty_tensors_but_not_without_others():
 
 
 @pytest.mark.linux
-def test_safetensors_loads_what_it_has_saved(tmp_path):
+def test_safetensors_saves_and_loads_keyed_tables(tmp_path):
     model = trained()
     library("safetensors.torch").save_model(model, tmp_path / "model")
     library("safetensors.torch").load_model(loaded := Tables(), tmp_path / "model")
@@ -107,7 +107,7 @@ def test_lightning_resumes(tmp_path):
 
 
 @pytest.mark.linux
-def test_file_of_transformers_loads_in_the_way_that_from_pretrained_advises(tmp_path):
+def test_transformers_from_pretrained_raises_and_the_suggested_fix_works(tmp_path):
     transformers = library("transformers")
 
     class Model(transformers.PreTrainedModel):
@@ -127,7 +127,7 @@ def test_file_of_transformers_loads_in_the_way_that_from_pretrained_advises(tmp_
 
 
 @pytest.mark.linux
-def test_folder_from_before_the_tensors_of_a_subclass_were_saved_loads(tmp_path):
+def test_old_checkpoint_without_subclass_tensors_loads(tmp_path):
     class Scaled(gqt.KeyedEmbedding):
         def __init__(self):
             super().__init__(1)
@@ -140,7 +140,7 @@ def test_folder_from_before_the_tensors_of_a_subclass_were_saved_loads(tmp_path)
     assert new(torch.tensor(7)) == 0.5 and new.scale == 1
 
 
-def test_load_leaves_an_earlier_state_dict_of_the_optimizer_as_it_was(tmp_path):
+def test_load_checkpoint_does_not_modify_an_earlier_optimizer_state_dict(tmp_path):
     table = torch.nn.Embedding(100_000, 4)
     optimizer = torch.optim.Adam(table.parameters())
     table(torch.tensor(0)).sum().backward()

@@ -41,7 +41,7 @@ class Model(nn.Module):
 
 
 _optimizers = weakref.WeakKeyDictionary()
-"""Updates stay deferred only while the optimizer lives, so each model keeps its last one."""
+"""Updates stay deferred only while the optimizer is alive, so this keeps each model's latest optimizer alive."""
 
 
 def train(model, optimizer, num_steps=4, after_step=lambda: None):
@@ -78,7 +78,7 @@ def test_weight_stays_the_same_object_with_its_gradient_hooks_and_attributes():
 
 
 @pytest.mark.linux
-def test_tables_that_it_cannot_help_stay_and_bad_arguments_are_rejected(caplog):
+def test_unsupported_tables_are_unchanged_and_bad_arguments_are_rejected(caplog):
     tables = nn.Sequential(
         nn.Embedding(5, 2), nn.Embedding(9000, 4).half(), nn.Embedding(9000, 4, device="meta"), gqt.KeyedEmbedding(2)
     )
@@ -128,7 +128,7 @@ def test_table_with_sparse_gradients_keeps_them_and_defers_its_updates():
         ("SparseAdam", {}, False),
     ],
 )
-def test_row_optimizers_skip_rows_only_where_that_changes_nothing(name, options, stays_rows):
+def test_row_optimizers_skip_rows_only_if_the_result_is_unchanged(name, options, stays_rows):
     states = []
     for change in copy.copy, sparsify:
         model = change(Model())
@@ -146,8 +146,8 @@ def test_row_optimizers_skip_rows_only_where_that_changes_nothing(name, options,
         pytest.param(False, {"betas": (0.9, 0.99), "eps": 1e-5}, marks=pytest.mark.soak),
     ],
 )
-def test_error_over_3000_steps_with_gradients_from_1_to_1e_minus_10(monkeypatch, cycles, options):
-    monkeypatch.setattr("gradquorum.torch.weights.deferred._MIN_STEPS", 1024)  # as for a large table
+def test_error_stays_small_over_3000_steps_with_gradients_from_1_to_1e_minus_10(monkeypatch, cycles, options):
+    monkeypatch.setattr("gradquorum.torch.weights.deferred._MIN_STEPS", 1024)  # Act like a large table.
     longest = []
 
     def moves(optim, dtype):
@@ -184,7 +184,7 @@ def test_error_over_3000_steps_with_gradients_from_1_to_1e_minus_10(monkeypatch,
     [{}, {"eps": 0}, {"lr": 0.0}, {"betas": (0.0, 0.999)}, {"betas": (0.9, 0.0), "eps": 0.1}, {"lr": math.inf}],
     ids=str,
 )
-def test_extreme_values_give_what_pytorch_gives(options, number):
+def test_extreme_values_match_pytorch(options, number):
     results = []
     for is_ours in True, False:
         model, optimizer = trained(is_ours, **options)
@@ -209,7 +209,7 @@ def test_extreme_values_give_what_pytorch_gives(options, number):
         lambda model: model.bag(IDS, torch.tensor([1])),
     ],
 )
-def test_bad_lookup_raises_as_pytorchs_does(call):
+def test_bad_lookup_raises_as_in_pytorch(call):
     errors = []
     for is_ours in True, False:
         with pytest.raises((IndexError, RuntimeError, ValueError)) as error:
@@ -227,7 +227,7 @@ def test_state_of_the_wrong_shape_is_rejected_and_nothing_changes():
 
 
 @pytest.mark.parametrize("num_steps", [1, 3], ids=["as deferring begins", "while it lasts"])
-def test_ctrl_c_at_any_line_leaves_a_step_made_or_not_made(num_steps):
+def test_step_is_atomic_under_ctrl_c_at_any_line(num_steps):
     def run(interrupted_line):
         torch.manual_seed(0)
         table, lines = sparsify(nn.Embedding(50, 2).double()), itertools.count()
@@ -254,13 +254,13 @@ def test_ctrl_c_at_any_line_leaves_a_step_made_or_not_made(num_steps):
     (before, _), (after, num_lines) = run(0), run(None)
     assert num_lines > 50 and not torch.allclose(before, after)
     for line in range(num_lines):
-        # A trace function, unlike a signal, can raise just before a `with` block ends. These restore what that skips.
+        # Unlike a signal, a trace function can raise just before a `with` block exits. These guards restore the state.
         with torch._C._EnableTorchFunction(), torch._C._PreserveDispatchKeyGuard():
             got, _ = run(line)
         assert torch.equal(got, before) or torch.equal(got, after), line
 
 
-def test_training_lookups_do_not_affect_rounding_and_threads_may_look_up_while_one_reads_all():
+def test_training_lookups_and_concurrent_reads_keep_results_bitwise_identical():
     model, optimizer = trained()
     train(model, optimizer, after_step=lambda: model(torch.arange(9000)))
     expected, results = model.table(IDS), []
@@ -278,7 +278,7 @@ def test_training_lookups_do_not_affect_rounding_and_threads_may_look_up_while_o
 
 
 @pytest.mark.parametrize("form", ["states", "whole"])
-def test_resumed_run_defers_again_and_is_bitwise_identical_to_the_run_that_saved(form):
+def test_resumed_run_defers_updates_again_and_is_bitwise_identical(form):
     model, optimizer = trained()
     file = io.BytesIO()
     torch.save((model, optimizer) if form == "whole" else (model.state_dict(), optimizer.state_dict()), file)
@@ -295,15 +295,15 @@ def test_resumed_run_defers_again_and_is_bitwise_identical_to_the_run_that_saved
     assert b"gradquorum" not in pickle.dumps(model.table)
 
 
-def test_memory_is_at_most_8_bytes_a_row_and_does_not_grow():
+def test_backlog_uses_at_most_8_bytes_per_row_and_memory_does_not_grow():
     model, optimizer = trained()
     tracemalloc.start()
     try:
         sizes = []
         for _ in range(2):
             train(model, optimizer, 150)
-            gc.collect()  # It also empties the interpreter's lists of free tuples.
-            clear_type_cache()  # It keeps some thousand names that PyTorch has looked up.
+            gc.collect()  # This also empties the interpreter's tuple free lists.
+            clear_type_cache()  # The cache holds thousands of attribute names that PyTorch has looked up.
             sizes.append(tracemalloc.get_traced_memory()[0])
     finally:
         tracemalloc.stop()
@@ -325,13 +325,13 @@ def test_memory_is_at_most_8_bytes_a_row_and_does_not_grow():
 def test_log_says_once_why_a_table_is_slow(caplog, options, use, reason):
     caplog.set_level(logging.INFO, "gradquorum")
     (model, optimizer), kept = trained(**options), []
-    model.state_dict()  # Saving now and then is no reason.
+    model.state_dict()  # An occasional save must not be logged.
     train(model, optimizer, 30, lambda: kept.append(use(model.table.weight)))
     said = [message for message in caplog.messages if message.startswith("table.weight")]
     assert [reason in message for message in said] == ([True] if reason else [])
 
 
-def test_log_names_the_line_that_makes_a_gradient_dense_and_the_option_that_does(caplog):
+def test_log_names_the_line_or_option_that_makes_a_gradient_dense(caplog):
     caplog.set_level(logging.INFO, "gradquorum")
     model, optimizer = trained()
     model.bag.scale_grad_by_freq = True
@@ -341,7 +341,7 @@ def test_log_names_the_line_that_makes_a_gradient_dense_and_the_option_that_does
     assert f"used by scale_grad_by_freq at {__file__}:" in caplog.text
 
 
-def test_forgotten_import_gets_one_warning_for_each_table(caplog):
+def test_pytorch_optimizer_logs_one_warning_per_sparsified_table(caplog):
     model, _ = trained(amsgrad=True)
     assert not caplog.messages
     train(model, torch.optim.AdamW(model.parameters()))
@@ -359,7 +359,7 @@ def test_log_says_once_that_a_large_table_is_not_sparsified(caplog, sparse):
     assert "262144 x 4" in message and "not sparsified" in message
 
 
-def test_autograd_rejects_the_writes_to_rows_that_it_rejects_in_pytorch():
+def test_autograd_rejects_the_same_in_place_writes_as_in_pytorch():
     table = trained()[0].table
     with pytest.raises(RuntimeError, match="leaf Variable"):
         table.weight[IDS] = 0
@@ -413,7 +413,7 @@ TOOLS = {
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning", "ignore:The .grad attribute")
 @pytest.mark.parametrize("wrap", TOOLS.values(), ids=TOOLS)
-def test_tools_of_pytorch_see_current_rows(wrap, request):
+def test_pytorch_compilers_exporters_and_ddp_see_up_to_date_rows(wrap, request):
     if wrap in DDP_WRAPPERS.values():
         request.getfixturevalue("process_group")
     results = []
@@ -440,7 +440,7 @@ def test_tools_of_pytorch_see_current_rows(wrap, request):
         lambda table: torch.as_tensor(table.weight) + 1,
     ],
 )
-def test_compiled_code_that_reads_the_whole_table_sees_current_rows_in_each_call(read, backend):
+def test_compiled_read_of_the_whole_table_sees_up_to_date_rows_in_each_call(read, backend):
     torch.compiler.reset()
     (model, optimizer), compiled = trained(), torch.compile(read, backend=backend)
     for _ in range(2):
@@ -467,21 +467,21 @@ def test_whole_step_may_be_compiled():
 
 
 @pytest.mark.slow
-def test_one_graph_is_rejected_with_the_cause():
+def test_fullgraph_compile_raises_an_error_that_names_sparsify():
     torch.compiler.reset()
     with pytest.raises(RuntimeError, match=r"(?i)sparsif"):
         torch.compile(trained()[0], backend="eager", fullgraph=True)(IDS)
 
 
 @pytest.mark.linux
-def test_table_that_is_wrapped_already_is_left_alone_with_a_warning(process_group, caplog):
+def test_table_already_wrapped_in_ddp_is_skipped_with_a_warning(process_group, caplog):
     model = sparsify(nn.parallel.DistributedDataParallel(Model()))
     assert "before the model is wrapped" in caplog.text
     train(model, gqt.optim.Adam(model.parameters(), 0.1))
     torch.testing.assert_close(model.module.state_dict(), trained(False)[0].state_dict())
 
 
-def test_rounds_micro_batches_and_replicas_take_a_sparsified_model():
+def test_accumulators_micro_batches_and_replicas_accept_a_sparsified_model():
     results = []
     for is_ours in True, False:
         model, _ = trained(is_ours)
@@ -492,7 +492,7 @@ def test_rounds_micro_batches_and_replicas_take_a_sparsified_model():
         micro_batches.step()
         model(IDS).sum().backward()
         assert micro_batches.step()
-        del micro_batches  # A replica would refuse its hooks.
+        del micro_batches  # `make_replica` would reject the accumulator's hooks.
         group, params = gqt.make_parameters(model, gq.optim.SGD(0.1))
         with group:
             results.append((model.table.weight.grad, gqt.make_replica(model, params)(IDS)))
@@ -529,7 +529,7 @@ def test_pretrained_table_defers_updates_once_its_memory_is_no_longer_shared(loa
     assert is_deferring(table.weight)
 
 
-def test_memory_of_numpy_gets_a_warning_whose_fix_works(caplog):
+def test_numpy_backed_table_logs_a_warning_and_the_suggested_fix_works(caplog):
     table = nn.Embedding.from_pretrained(torch.from_numpy(torch.ones(9000, 4).numpy()), freeze=False)
     optimizer = gqt.optim.Adam(sparsify(table).parameters())
     train(table, optimizer, 9)
@@ -547,7 +547,7 @@ def test_bare_parameter_defers_updates_and_its_gradient_can_be_deleted():
     assert weight.grad is None and is_deferring(weight)
 
 
-def test_log_names_a_weight_that_was_replaced_later_and_the_option_that_is_slow(caplog):
+def test_log_names_a_replaced_weight_and_a_slow_option(caplog):
     caplog.set_level(logging.INFO, "gradquorum")
     model, optimizer = trained()
     model.table.weight = optimizer.param_groups[0]["params"][0] = nn.Parameter(torch.ones(1 << 18, 4).double())
@@ -567,7 +567,7 @@ def test_log_names_a_weight_that_was_replaced_later_and_the_option_that_is_slow(
         ("weights.self_check.engine_name", "reference", "no native engine"),
     ],
 )
-def test_failed_check_gives_one_warning_and_pytorchs_results(name, stand_in, cause, monkeypatch, caplog, request):
+def test_failed_self_check_warns_once_and_falls_back_to_pytorch(name, stand_in, cause, monkeypatch, caplog, request):
     from gradquorum.torch.weights.self_check import passes_check
 
     passes_check.cache_clear()

@@ -1,4 +1,4 @@
-"""The manual's recipe for fastai steps only the touched rows, and ends with the model that fastai and PyTorch give.
+"""The manual's fastai recipe updates only the touched rows, and trains the same model as fastai's and PyTorch's Adam.
 
 fastai patches PyTorch's classes when it is imported, so it runs in a process of its own.
 """
@@ -38,7 +38,7 @@ torch.save(results, "results.pt")
 """
 
 
-def test_recipe_gets_sparse_updates_and_agrees_with_fastais_adam_and_with_pytorchs(tmp_path):
+def test_recipe_gets_sparse_updates_and_matches_fastai_and_pytorch_adam(tmp_path):
     as_written, recipe = sides_of(block("optimizers-fastai"))
     with_pytorch = recipe.replace("opt=optim.", "opt=torch.optim.").replace("sparsify(learner.model)", "")
     command = [sys.executable, "-c", PROGRAM, as_written, with_pytorch, recipe]
@@ -49,7 +49,7 @@ def test_recipe_gets_sparse_updates_and_agrees_with_fastais_adam_and_with_pytorc
     assert done.returncode == 0, done.stderr
 
     *others, (steps, model) = torch.load(tmp_path / "results.pt")
-    assert steps == {"u_weight.weight": (20, 19), "i_weight.weight": (20, 19)}  # A first step goes over all rows.
+    assert steps == {"u_weight.weight": (20, 19), "i_weight.weight": (20, 19)}  # The first step is a full update.
     for other_steps, other_model in others:
         assert other_steps == {}
         torch.testing.assert_close(model, other_model, rtol=0, atol=1e-6)

@@ -1,4 +1,4 @@
-"""The training loops of pykeen, Lightning and transformers give with `sparsify` what they give without it."""
+"""The training loops of pykeen, Lightning and transformers give the same results with and without `sparsify`."""
 
 import functools
 import warnings
@@ -12,7 +12,7 @@ torch = pytest.importorskip("torch")
 is_deferring = pytest.importorskip("tests.torch.weights.programs").is_deferring
 nn, gqt = torch.nn, gq.torch
 
-# These libraries warn of their own settings, and of each other's.
+# These libraries warn about their own and each other's settings.
 pytestmark = pytest.mark.filterwarnings("ignore")
 
 WAYS = (functools.partial(gqt.sparsify, min_numel=1), gqt.optim), (lambda model: model, torch.optim)
@@ -31,8 +31,8 @@ def offline_in_float64(tmp_path_factory):
 
 
 @pytest.fixture
-def waited():
-    """Whether rows of the first table were behind, after each step of a sparsified model."""
+def deferral_history():
+    """A list that records, after each step of a sparsified model, whether its first table has deferred updates."""
     from torch.optim.optimizer import register_optimizer_step_post_hook
 
     def note(optimizer, *_):
@@ -46,12 +46,12 @@ def waited():
 
 
 @pytest.fixture
-def any_share_may_wait(monkeypatch):
-    """Nations has 14 entities, of which a batch touches many."""
+def always_defer(monkeypatch):
+    """Defer updates however many rows are touched, because a batch touches many of the 14 entities in Nations."""
     monkeypatch.setattr("gradquorum.torch.weights.sparsified._MOST_TOUCHED", 1)
 
 
-def test_pykeens_pipeline_with_evaluation(waited, any_share_may_wait):
+def test_pykeen_pipeline_with_evaluation_gives_the_same_results(deferral_history, always_defer):
     pipeline = pytest.importorskip("pykeen.pipeline").pipeline
     from pykeen.datasets import Nations
     from pykeen.models import ERMLP
@@ -72,24 +72,24 @@ def test_pykeens_pipeline_with_evaluation(waited, any_share_may_wait):
         )
         results.append((result.losses, result.get_metric("mrr"), model.state_dict()))
     torch.testing.assert_close(*results)
-    assert sum(waited) >= 36
+    assert sum(deferral_history) >= 36
 
 
-def test_pykeens_search_takes_our_class():
+def test_pykeen_hyperparameter_search_accepts_our_optimizer():
     search = pytest.importorskip("pykeen.hpo").hpo_pipeline
     options = {"model_kwargs": {"embedding_dim": 4}, "training_kwargs": {"num_epochs": 1, "batch_size": 2048}}
     result = search(dataset="Nations", model="DistMult", optimizer=gqt.optim.Adam, n_trials=1, device="cpu", **options)
     assert "optimizer.lr" in result.study.best_params and result.study.best_value > 0
 
 
-def test_all_of_pykeens_models_that_build_on_nations(waited, any_share_may_wait):
+def test_pykeen_models_give_the_same_results_on_nations(deferral_history, always_defer):
     resolver = pytest.importorskip("pykeen.models").model_resolver
     from pykeen.datasets import Nations
     from pykeen.datasets.nations import NationsLiteral
 
     def train(model, optim):
         torch.manual_seed(0)
-        # With a smaller eps, Adam magnifies the rounding of gradients that should be zero.
+        # With a smaller eps, Adam amplifies rounding errors in gradients that should be zero.
         optimizer = optim.Adam(model.get_grad_params(), 0.01, eps=1e-4)
         for batch in triples[::80].split(4):
             optimizer.zero_grad()
@@ -100,7 +100,7 @@ def test_all_of_pykeens_models_that_build_on_nations(waited, any_share_may_wait)
 
     literal, inverse = NationsLiteral().training, Nations(create_inverse_triples=True).training
     triples = inverse.mapped_triples
-    # The others have no parameters, need a second graph, or fail in pykeen's own constructor.
+    # The excluded models have no parameters, need a second graph, or fail in pykeen's own constructor.
     kinds = [
         kind
         for kind in resolver
@@ -117,7 +117,7 @@ def test_all_of_pykeens_models_that_build_on_nations(waited, any_share_may_wait)
         results = [train(change(kind(**options).to(dtype)), optim) for change, optim in WAYS]
         torch.testing.assert_close(*results, msg=lambda message, kind=kind: f"{kind.__name__}: {message}")
     print(len(kinds), "models")
-    assert len(kinds) >= 35 and any(waited)
+    assert len(kinds) >= 35 and any(deferral_history)
 
 
 class Classifier(nn.Module):
@@ -131,7 +131,7 @@ class Classifier(nn.Module):
         return {"loss": nn.functional.cross_entropy(logits, labels), "logits": logits}
 
 
-def test_lightning_with_clipping_accumulation_and_a_resume(tmp_path, waited):
+def test_lightning_with_clipping_accumulation_and_resuming_gives_the_same_results(tmp_path, deferral_history):
     lightning = pytest.importorskip("lightning")
 
     class Module(lightning.LightningModule):
@@ -166,10 +166,10 @@ def test_lightning_with_clipping_accumulation_and_a_resume(tmp_path, waited):
             checkpoint = trainer.checkpoint_callback.best_model_path
         states.append(module.state_dict())
     torch.testing.assert_close(*states)
-    assert waited == [False, *[True] * 7] * 4  # Each epoch begins after a save.
+    assert deferral_history == [False, *[True] * 7] * 4  # Each epoch begins after a save.
 
 
-def test_transformers_trainer_on_a_model_with_a_bag(tmp_path, waited):
+def test_transformers_trainer_with_an_embedding_bag_gives_the_same_results(tmp_path, deferral_history):
     transformers, results = pytest.importorskip("transformers"), []
     for change, optim in WAYS:
         arguments = transformers.TrainingArguments(
@@ -187,11 +187,11 @@ def test_transformers_trainer_on_a_model_with_a_bag(tmp_path, waited):
         )
         results.append((trainer.train().training_loss, trainer.evaluate(EXAMPLES)["eval_loss"], model.state_dict()))
     torch.testing.assert_close(*results)
-    assert waited == [False, *[True] * 7] * 2
+    assert deferral_history == [False, *[True] * 7] * 2
 
 
 def training_arguments(folder):
-    """Return arguments for transformers in which no setting of the optimizer is PyTorch's default."""
+    """Return `TrainingArguments` in which every optimizer setting differs from PyTorch's default."""
     settings = {"learning_rate": 0.05, "adam_beta1": 0.8, "adam_beta2": 0.9, "adam_epsilon": 1e-4, "weight_decay": 0.1}
     quiet = {"report_to": [], "disable_tqdm": True, "save_strategy": "no"}
     transformers = pytest.importorskip("transformers")
@@ -199,8 +199,8 @@ def training_arguments(folder):
 
 
 @pytest.mark.parametrize("optim", [gqt.optim, torch.optim], ids=["ours", "pytorchs"])
-def test_transformers_trainer_given_a_class_drops_the_settings_of_its_arguments(optim, tmp_path):
-    """The manual warns of this."""
+def test_transformers_trainer_ignores_lr_betas_and_eps_when_given_an_optimizer_class(optim, tmp_path):
+    """The manual warns about this behavior."""
     transformers = pytest.importorskip("transformers")
     arguments = training_arguments(tmp_path)
     trainer = transformers.Trainer(Classifier(), arguments, optimizer_cls_and_kwargs=(optim.AdamW, {}))
@@ -209,7 +209,7 @@ def test_transformers_trainer_given_a_class_drops_the_settings_of_its_arguments(
     assert (group["lr"], group["betas"], group["eps"], group["weight_decay"]) == (1e-3, (0.9, 0.999), 1e-8, 0.1)
 
 
-def test_manuals_recipe_for_transformers_trains_as_its_own_optimizer_does(tmp_path, waited):
+def test_documented_transformers_recipe_matches_the_default_optimizer(tmp_path, deferral_history):
     transformers = pytest.importorskip("transformers")
     num_words = 1 << 16  # The table reaches the default `min_numel`.
     plain = transformers.Trainer(Classifier(num_words), training_arguments(tmp_path), train_dataset=EXAMPLES)
@@ -218,5 +218,5 @@ def test_manuals_recipe_for_transformers_trains_as_its_own_optimizer_does(tmp_pa
     names["model"] = Classifier(num_words)
     exec(block("optimizers-transformers"), names)
     names["trainer"].train()
-    assert waited == [False, *[True] * 7]
+    assert deferral_history == [False, *[True] * 7]
     torch.testing.assert_close(names["model"].state_dict(), plain.model.state_dict())

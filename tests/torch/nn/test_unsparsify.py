@@ -1,4 +1,4 @@
-"""How a table's numbers get out: `unsparsify`, and PyTorch's savers that read memory in C++."""
+"""Exporting a table's values: `unsparsify`, and the PyTorch serializers that read memory in C++."""
 
 import io
 
@@ -13,7 +13,7 @@ IDS, is_deferring, train, trained = support.IDS, support.is_deferring, support.t
 nn, gqt, sparsify = torch.nn, gq.torch, support.sparsify
 
 
-def test_all_tensors_are_plain_and_the_optimizer_continues():
+def test_unsparsify_restores_plain_tensors_and_training_continues():
     results = []
     for is_ours in True, False:
         model, optimizer = trained(is_ours)
@@ -34,7 +34,7 @@ def test_all_tensors_are_plain_and_the_optimizer_continues():
 
 
 @pytest.mark.parametrize("change", [sparsify, gqt.unsparsify], ids=["sparsify", "unsparsify"])
-def test_graph_from_before_the_change_reaches_the_weight_and_each_hook_once(change):
+def test_graph_built_before_conversion_reaches_the_weight_and_runs_each_hook_once(change):
     table, calls = nn.Embedding(9000, 4), []
     if change is gqt.unsparsify:
         sparsify(table)
@@ -46,7 +46,7 @@ def test_graph_from_before_the_change_reaches_the_weight_and_each_hook_once(chan
     assert table.weight.grad.sum() == 3 * 6 * 4 and len(calls) == 1
 
 
-def test_weight_that_is_held_stays_up_to_date_and_is_named(caplog):
+def test_unsparsify_of_a_weight_with_a_live_view_warns_and_stops_deferring(caplog):
     model, optimizer = trained()
     view = model.table.weight[:2]
     gqt.unsparsify(model)
@@ -58,7 +58,7 @@ def test_weight_that_is_held_stays_up_to_date_and_is_named(caplog):
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
-def test_rejected_graph_compiles_and_exports_afterwards():
+def test_fullgraph_compile_and_strict_export_work_after_unsparsify():
     torch.compiler.reset()
     model, expected = trained()[0], trained(False)[0](IDS)
     compiled = torch.compile(model, backend="eager", fullgraph=True)
@@ -70,7 +70,7 @@ def test_rejected_graph_compiles_and_exports_afterwards():
 
 
 @pytest.mark.linux
-def test_open_pool_follows():
+def test_open_pool_keeps_working_across_sparsify_and_unsparsify():
     def loss_of(model, ids):
         return model(ids).square().sum()
 

@@ -1,4 +1,4 @@
-"""`Adam` and `AdamW` do what PyTorch's do, with every option, for dense gradients and for sparse ones."""
+"""`Adam` and `AdamW` match PyTorch's classes with every option, for dense and sparse gradients."""
 
 import abc
 import copy
@@ -49,7 +49,7 @@ def train(optimizer, *, sparse=False):
 @pytest.mark.parametrize("sparse", [False, True])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
 @pytest.mark.parametrize("options", OPTIONS, ids=str)
-def test_parameters_and_state_are_pytorchs(name, options, dtype, sparse):
+def test_parameters_and_state_match_pytorch(name, options, dtype, sparse):
     ours, theirs = (
         getattr(one, name)(make_parameters(dtype), **{"lr": 0.1, **options}) for one in (optim, torch.optim)
     )
@@ -57,7 +57,7 @@ def test_parameters_and_state_are_pytorchs(name, options, dtype, sparse):
     assert ours.state_dict()["param_groups"] == theirs.state_dict()["param_groups"]
 
 
-def test_complex_transposed_and_other_devices_are_left_to_pytorch(name):
+def test_complex_transposed_and_non_cpu_parameters_fall_back_to_pytorch(name):
     results = []
     for module in optim, torch.optim:
         parameters = [*make_parameters(torch.complex64), torch.nn.Parameter(torch.randn(5, 9).T)]
@@ -69,7 +69,7 @@ def test_complex_transposed_and_other_devices_are_left_to_pytorch(name):
     assert optimizer.state[parameter]["exp_avg"].is_meta
 
 
-def test_state_loads_both_ways_and_pickles(name):
+def test_state_dict_is_interchangeable_with_pytorch_and_optimizer_pickles(name):
     ours, theirs = (getattr(one, name)(make_parameters(), 0.1) for one in (optim, torch.optim))
     train(ours), train(theirs)
     states = copy.deepcopy([ours.state_dict(), theirs.state_dict()])
@@ -78,7 +78,7 @@ def test_state_loads_both_ways_and_pickles(name):
     torch.testing.assert_close(train(pickle.loads(pickle.dumps(ours))), train(theirs))
 
 
-def test_class_answers_as_pytorchs_does(name):
+def test_name_signature_and_subclassing_match_pytorch(name):
     ours, theirs = getattr(optim, name), getattr(torch.optim, name)
     assert (ours.__name__, inspect.signature(ours)) == (name, inspect.signature(theirs))
     assert inspect.getsource(ours).startswith("class ")
@@ -107,7 +107,7 @@ def test_keyed_table_is_rejected_and_nothing_changes(name):
     assert not optimizer.state
 
 
-def test_class_finds_pytorchs_entry_in_a_dict_and_a_subclass_does_not(name):
+def test_class_equals_pytorchs_as_a_dict_key_but_a_subclass_does_not(name):
     ours, theirs = getattr(optim, name), getattr(torch.optim, name)
     assert {torch.optim.Adam: "Adam", torch.optim.AdamW: "AdamW"}[ours] == {ours: name}[theirs] == name
     assert type("Mine", (ours,), {}) not in {ours, theirs}
@@ -131,14 +131,14 @@ def test_subclass_may_also_derive_from_a_protocol(name, module):
     torch.testing.assert_close(train(mine), train(theirs(make_parameters())))
 
 
-def test_class_takes_virtual_subclasses(name):
+def test_class_supports_virtual_subclasses(name):
     ours = getattr(optim, name)
     assert isinstance(ours.register(type("Wrapper", (), {}))(), ours)
 
 
 @pytest.mark.filterwarnings("ignore:optimizer contains a parameter group with duplicate")
 @pytest.mark.parametrize("options", [{}, {"foreach": True}, {"fused": True}], ids=str)
-def test_parameter_that_is_listed_twice_steps_as_in_pytorch(name, options):
+def test_duplicate_parameter_is_updated_as_in_pytorch(name, options):
     ours, theirs = (getattr(one, name)(make_parameters() * 2, 0.1, **options) for one in (optim, torch.optim))
     torch.testing.assert_close(train(ours), train(theirs))
 
@@ -172,7 +172,7 @@ def test_state_may_be_edited_as_in_pytorch(name, edit, sparsified):
 
 
 @pytest.mark.parametrize("replaced", [["Adam"], ["Adam", "AdamW"]], ids=str)
-def test_program_may_put_our_classes_into_torch_optim(name, replaced, monkeypatch, caplog):
+def test_our_classes_can_be_patched_into_torch_optim(name, replaced, monkeypatch, caplog):
     expected = train(getattr(torch.optim, name)(make_parameters(), weight_decay=0.1))
     for one in replaced:
         monkeypatch.setattr(torch.optim, one, getattr(optim, one))
@@ -183,7 +183,7 @@ def test_program_may_put_our_classes_into_torch_optim(name, replaced, monkeypatc
     assert not caplog.messages
 
 
-def test_no_weight_becomes_subnormal_if_the_program_flushes_those(name):
+def test_no_weight_becomes_subnormal_with_flush_denormal(name):
     tiny = torch.finfo().tiny
     weight = torch.nn.Parameter(torch.linspace(1, 1000, 1 << 18) * tiny)
     weight.grad = torch.zeros_like(weight)

@@ -1,4 +1,4 @@
-"""`gradquorum.torch.optim` does what `torch.optim` does, on random models and programs."""
+"""`gradquorum.torch.optim` matches `torch.optim` on random models and programs."""
 
 import copy
 import importlib
@@ -24,7 +24,7 @@ NAMES = ["SGD", "Adagrad", "SparseAdam", "RowWiseAdagrad"]
 
 
 class PlainRowWiseAdagrad(torch.optim.Optimizer):
-    """The formula, row by row."""
+    """A reference implementation that applies the formula row by row."""
 
     def __init__(self, params, lr=1e-2, eps=1e-8, weight_decay=0, maximize=False):
         super().__init__(params, {"lr": lr, "eps": eps, "weight_decay": weight_decay, "maximize": maximize})
@@ -83,7 +83,7 @@ def random_options(rng, name, dense):
 
 
 def run_program(seed, name, kinds):
-    """Train a random model; halfway, save the state and load it into the second kind. Return all that can be seen."""
+    """Train a random model, and load its state into the second optimizer class halfway. Return the results."""
     rng, events = np.random.default_rng(seed), []
     is_dense = [False, name != "SparseAdam", False]
     lists = [[random_parameter(rng, dense) for _ in range(rng.integers(1, 4))] for dense in is_dense]
@@ -125,8 +125,8 @@ def run_program(seed, name, kinds):
 
 @pytest.mark.parametrize("order", ["ours", "theirs then ours", "ours then theirs"])
 @pytest.mark.parametrize("name", NAMES)
-@pytest.mark.filterwarnings("ignore:Validating sparse tensor")  # `torch.load` says so of SGD's sparse momentum.
-def test_random_programs_end_as_with_pytorch(name, order):
+@pytest.mark.filterwarnings("ignore:Validating sparse tensor")  # `torch.load` warns about SGD's sparse momentum.
+def test_random_programs_match_pytorch(name, order):
     kinds = {"ours": getattr(optim, name), "theirs": theirs(name)}
     for seed in range(12):
         events, *ours = run_program(seed, name, [kinds[order.split()[0]], kinds[order.split()[-1]]])
@@ -151,12 +151,12 @@ def test_step_in_float32_is_fused_and_differs_by_rounding_only(name, monkeypatch
     theirs(name)([expected], lr=0.1).step()
     torch.testing.assert_close(ours, expected, rtol=0, atol=3e-7)
     assert torch.equal(ours[[0, 2, 4, 5]], table_with_gradient()[[0, 2, 4, 5]])
-    assert not ours.grad.is_coalesced()  # the gradient is as it was
+    assert not ours.grad.is_coalesced()  # The step does not modify the gradient.
 
 
 @pytest.mark.parametrize("name", NAMES[:3])
 @pytest.mark.parametrize("odd", [{"dtype": torch.bfloat16}, {"strided": True}], ids=["bfloat16", "strided"])
-def test_unsupported_options_are_bitwise_identical_to_pytorch(name, odd):
+def test_bfloat16_and_strided_parameters_are_bitwise_identical_to_pytorch(name, odd):
     ours, expected = table_with_gradient(**odd), table_with_gradient(**odd)
     getattr(optim, name)([ours], lr=0.1).step()
     theirs(name)([expected], lr=0.1).step()
@@ -178,7 +178,7 @@ def test_weight_decay_shrinks_touched_rows_only_with_and_without_the_kernels(nam
 
 
 @pytest.mark.parametrize("strided", [False, True])
-def test_sparse_adam_steps_by_dense_gradients_as_adamw_does(strided):
+def test_sparse_adam_matches_adamw_on_dense_gradients(strided):
     ours, expected = (table_with_gradient(torch.float64, strided=strided) for _ in range(2))
     options = {"lr": 0.1, "eps": 0.01, "weight_decay": 0.3}
     optimizers = optim.SparseAdam([ours], **options), torch.optim.AdamW([expected], **options)
@@ -197,7 +197,7 @@ def test_sparse_adam_keeps_its_weight_decay_when_it_loads_a_state_without_one():
 
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("outside", [-1, 6])
-def test_id_outside_one_table_changes_no_table_and_no_state(name, outside):
+def test_out_of_range_id_raises_and_changes_no_table_or_state(name, outside):
     good, bad = table_with_gradient(), table_with_gradient(ids=(0, outside))
     optimizer = getattr(optim, name)([good, bad])
     before = copy.deepcopy(optimizer.state_dict())
@@ -208,7 +208,7 @@ def test_id_outside_one_table_changes_no_table_and_no_state(name, outside):
 
 
 @pytest.mark.parametrize("name", NAMES[1:])
-def test_loaded_state_of_a_smaller_table_changes_no_table(name):
+def test_state_from_a_smaller_table_raises_and_changes_no_table(name):
     old = getattr(optim, name)([table_with_gradient(), table_with_gradient()])
     old.step()
     same, grown = (
@@ -224,7 +224,7 @@ def test_loaded_state_of_a_smaller_table_changes_no_table(name):
     assert not grown.any()
 
 
-def test_names_that_are_not_replaced_are_pytorchs():
+def test_names_we_do_not_replace_are_reexported_from_pytorch():
     assert (optim.RMSprop, optim.lr_scheduler) == (torch.optim.RMSprop, torch.optim.lr_scheduler)
     assert not hasattr(optim, "Adamm")
     assert optim.__path__ != torch.optim.__path__
@@ -238,14 +238,14 @@ def test_names_that_are_not_replaced_are_pytorchs():
 
 
 @pytest.mark.parametrize("name", ["lr_scheduler", "swa_utils", "optimizer", "rmsprop"])
-def test_submodules_are_pytorchs(name):
+def test_submodules_are_reexported_from_pytorch(name):
     found = {}
     exec(f"import gradquorum.torch.optim.{name} as one; from gradquorum.torch.optim import {name} as other", found)
     assert found["one"] is found["other"] is importlib.import_module(f"torch.optim.{name}")
     assert found["one"].__spec__.name == f"torch.optim.{name}"
 
 
-def test_submodules_of_replaced_classes_have_ours_and_leave_pytorchs_alone():
+def test_submodules_export_our_classes_without_modifying_pytorch():
     from gradquorum.torch.optim.adagrad import Adagrad, adagrad
     from gradquorum.torch.optim.sgd import SGD
     from gradquorum.torch.optim.sparse_adam import SparseAdam
@@ -258,9 +258,9 @@ def test_submodules_of_replaced_classes_have_ours_and_leave_pytorchs_alone():
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_import_path_does_not_end_like_one_of_pytorchs_and_the_class_keeps_its_name(name):
+def test_qualname_differs_from_pytorchs_but_the_name_is_the_same(name):
     kind = getattr(optim, name)
-    assert not hasattr(torch.optim, kind.__qualname__)  # or LightningCLI refuses `--optimizer SGD` as ambiguous
+    assert not hasattr(torch.optim, kind.__qualname__)  # Otherwise, LightningCLI finds `--optimizer SGD` ambiguous.
     assert getattr(optim, kind.__qualname__) is pickle.loads(f"c{optim.__name__}\n{name}\n.".encode()) is kind
     assert kind.__name__ == name
 
@@ -290,7 +290,7 @@ for kind in (optim.SGD, optim.SparseAdam, optim.RowWiseAdagrad):
 
 
 @pytest.mark.extra_libraries
-def test_pykeen_imports_after_us_and_trains_with_our_classes(tmp_path):
+def test_pykeen_imported_after_gradquorum_trains_with_our_optimizers(tmp_path):
     if importlib.util.find_spec("pykeen") is None:
         pytest.skip("needs pykeen")
     environment = {**os.environ, "PYSTOW_HOME": str(tmp_path), "HOME": str(tmp_path)}
@@ -299,7 +299,7 @@ def test_pykeen_imports_after_us_and_trains_with_our_classes(tmp_path):
     assert done.returncode == 0, done.stderr
 
 
-def test_pytorchs_rejections_stay_and_come_before_any_fused_step():
+def test_pytorch_errors_are_still_raised_and_precede_any_fused_update():
     plain, decayed = table_with_gradient(), table_with_gradient()
     optimizer = optim.Adagrad([{"params": [plain]}, {"params": [decayed], "weight_decay": 0.1}])
     with pytest.raises(RuntimeError, match="weight_decay option is not compatible with sparse gradients"):
@@ -311,7 +311,7 @@ def test_pytorchs_rejections_stay_and_come_before_any_fused_step():
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_autograd_notices_that_a_saved_parameter_was_stepped(name):
+def test_autograd_detects_an_update_of_a_saved_parameter(name):
     parameter = table_with_gradient()
     loss = parameter.square().sum()
     getattr(optim, name)([parameter]).step()
@@ -354,16 +354,17 @@ def two_groups(**second):
 @pytest.mark.parametrize("made", [False, True])
 @pytest.mark.parametrize("loaded", [False, True])
 @pytest.mark.parametrize("second", [False, True])
-def test_grad_scaler_works_whichever_groups_are_made_or_loaded_as_fused(name, made, loaded, second):
+def test_grad_scaler_works_with_any_mix_of_fused_and_unfused_groups(name, made, loaded, second):
     optimizer = getattr(optim, name)(two_groups(), fused=made)
     optimizer.load_state_dict(theirs(name)(two_groups(fused=second), lr=0.1, fused=loaded).state_dict())
     torch.testing.assert_close(train_with_scaler(optimizer), train_with_scaler(theirs(name)(two_groups(), lr=0.1)))
-    is_supported = hasattr(theirs(name)(two_groups(), fused=True), "_step_supports_amp_scaling")  # Not an old Adagrad.
+    # In old versions of PyTorch, Adagrad lacks this attribute.
+    is_supported = hasattr(theirs(name)(two_groups(), fused=True), "_step_supports_amp_scaling")
     assert optimizer._step_supports_amp_scaling == (is_supported and made and loaded and second)
 
 
 @pytest.mark.parametrize("name", NAMES[2:])
-def test_grad_scaler_works_when_a_class_without_that_option_loads_fused_groups(name):
+def test_grad_scaler_works_after_loading_fused_groups_into_a_class_without_fused(name):
     optimizer, plain = (getattr(optim, name)(two_groups(), lr=0.1) for _ in range(2))
     state = optimizer.state_dict()
     optimizer.load_state_dict({**state, "param_groups": [{**one, "fused": True} for one in state["param_groups"]]})
@@ -371,7 +372,7 @@ def test_grad_scaler_works_when_a_class_without_that_option_loads_fused_groups(n
 
 
 def row_wise_steps(optimizer, num_steps, value=2.0**-13, ids=(1,)):
-    """Step row 1 by a constant gradient; return how far the last step went, and the row's state."""
+    """Update row 1 with a constant gradient. Return the size of the last update, and the row's state."""
     [parameter] = optimizer.param_groups[0]["params"]
     parameter.grad = sparse(ids, torch.full((len(ids), 4), value, dtype=parameter.dtype), (2, 4))
     for _ in range(num_steps):
@@ -386,17 +387,17 @@ def row_wise(dtype):
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16], ids=str)
 class TestRowWiseAdagradInHalfPrecision:
-    def test_state_keeps_small_squares_also_over_a_save(self, dtype):
+    def test_state_keeps_small_squares_across_save_and_load(self, dtype):
         first, second = row_wise(dtype), row_wise(dtype)
         row_wise_steps(first, 301)
         second.load_state_dict(first.state_dict())
         assert row_wise_steps(second, 99) == (torch.tensor(1 / 20, dtype=dtype).item(), 400 * 2.0**-26)
 
-    def test_repeats_and_squares_do_not_overflow(self, dtype):
+    def test_duplicate_ids_and_squares_do_not_overflow(self, dtype):
         assert row_wise_steps(row_wise(dtype), 4, 2.0**15, ids=(1, 1)) == (0.5, 2.0**34)
 
     @pytest.mark.parametrize("how", ["state_dict", "pickle"])
-    def test_state_in_the_parameters_dtype_is_widened(self, dtype, how):
+    def test_half_precision_state_is_upcast_on_load(self, dtype, how):
         old, new = row_wise(dtype), row_wise(dtype)
         old.state[old.param_groups[0]["params"][0]]["sum"] = torch.full((2,), 4096, dtype=dtype)
         if how == "pickle":
@@ -405,7 +406,7 @@ class TestRowWiseAdagradInHalfPrecision:
             new.load_state_dict(old.state_dict())
         assert row_wise_steps(new, 3, 1.0)[1] == 4099
 
-    def test_hooks_of_a_load_choose_the_state_and_see_it_unrounded(self, dtype):
+    def test_load_hooks_can_replace_the_state_and_see_it_unrounded(self, dtype):
         optimizer, seen = row_wise(dtype), []
         state = {0: {"sum": torch.full((2,), 4097.0)}}
         optimizer.register_load_state_dict_pre_hook(lambda _, loaded: {**loaded, "state": state})
@@ -426,7 +427,7 @@ def test_optimizer_is_copied_and_pickled_with_its_state(name):
     assert all(torch.equal(parameter, parameters[0]) for parameter in parameters)
 
 
-def test_gradient_that_is_the_parameter_itself_is_read_before_it_is_written():
+def test_gradient_aliasing_the_parameter_is_read_before_the_update():
     parameter = torch.nn.Parameter(torch.arange(4.0).reshape(2, 2))
     parameter.grad = sparse([1], parameter.detach()[:1], (2, 2))
     optim.SGD([parameter], lr=1.0).step()
@@ -442,6 +443,6 @@ def test_step_works_inside_a_compiled_function():
     assert torch.equal(ours, expected)
 
 
-def test_module_loads_when_it_is_first_named():
+def test_optim_is_an_attribute_of_gradquorum_torch_and_subclasses_pytorch():
     assert gq.torch.optim is optim
     assert issubclass(optim.Adagrad, torch.optim.Adagrad)

@@ -1,6 +1,6 @@
-"""Features that must not change a training, to be used one after another beside a training in plain PyTorch.
+"""Features that must not affect training, applied in sequence and compared with a baseline in plain PyTorch.
 
-The plain training only steps. So whatever a feature loses or falsifies shows as a difference, sooner or later.
+The baseline uses none of the features, so any state that a feature loses or corrupts eventually shows as a difference.
 """
 
 import contextlib
@@ -29,7 +29,7 @@ OPTIONS = {
     "Adam": {"eps": 1e-3},
     "AdamW": {"eps": 1e-3, "weight_decay": 0.1},
 }
-"""With a tiny `eps`, a gradient near zero would magnify the rounding."""
+"""With a tiny `eps`, a gradient near zero would amplify rounding errors."""
 OPTIMIZERS = {
     "plain": ["Adam", "AdamW", "SGD", "Adagrad"],
     "sparsified": ["Adam", "AdamW", "SGD", "Adagrad"],
@@ -74,7 +74,7 @@ def loss_of(model, ids):
 
 
 class Training:
-    """A model, its optimizers, and perhaps an open pool."""
+    """A model, its optimizers, and optionally an open pool."""
 
     def __init__(self, setup, optim, seed):
         self.model = Model(setup.table, getattr(torch, setup.dtype), seed)
@@ -112,7 +112,7 @@ class Training:
 
 
 class Program:
-    """Our training and PyTorch's, on the same batches."""
+    """Our training run and PyTorch's, on the same batches."""
 
     def __init__(self, setup, seed, folder, num_workers, optim):
         self.optim = optim
@@ -133,7 +133,7 @@ class Program:
         return [torch.tensor([int(ROWS ** self.random.random()) - 1 for _ in range(6)]) for _ in range(num_steps)]
 
     def train(self, num_steps=3):
-        """Compare only the losses, because a look at all rows would end their waiting before the next feature."""
+        """Train both models. Compare only the losses, because reading all rows would apply the deferred updates."""
         self.history.append(f"{num_steps} steps")
         batches = self.batches(num_steps)
         self.assert_close(self.ours.train(batches), self.plain.train(batches))
@@ -154,7 +154,7 @@ class Program:
 
 @contextlib.contextmanager
 def running(setup, seed, folder, num_workers=0, optim=gqt.optim):
-    """Yield a program that has made some steps. Afterwards check its rows, and say how a failure came about."""
+    """Yield a program after a few steps, and check its rows afterwards. On failure, add its history to the error."""
     program = Program(setup, seed, folder, num_workers, optim)
     try:
         program.check_rows_wait()
@@ -169,7 +169,7 @@ def running(setup, seed, folder, num_workers=0, optim=gqt.optim):
         program.ours.close_pool()
 
 
-# Each saver saves a training, and returns the function that loads it.
+# Each saver saves a `Training`, and returns a function that loads the saved state.
 
 
 def with_torch_save(training, folder):
@@ -207,7 +207,7 @@ def _load_states(owners, states):
 
 
 def save(saver, program):
-    """Go on with the training that was saved, and return another that has loaded it."""
+    """Save the training run, and return a new `Training` loaded from it. The program keeps the original."""
     loaded = Training(program.setup, program.optim, seed=-1)
     saver(program.ours, program.folder)(loaded)
     program.check_serves(loaded.model)
@@ -227,7 +227,7 @@ def roll_back(saver, program):
 
 
 def resume_from_live_states(program):
-    """The new optimizers adopt the very tensors of the old ones."""
+    """Resume from uncopied state dicts, so the new optimizers share the old optimizers' tensors."""
     loaded = Training(program.setup, program.optim, seed=-1)
     loaded.model.load_state_dict(program.ours.model.state_dict())
     _load_states(loaded.optimizers, [one.state_dict() for one in program.ours.optimizers])
@@ -258,7 +258,7 @@ def go_on_with_pickle(program):
 
 
 def _go_on_with(program, model, optimizers):
-    program.ours.train(program.batches(1))  # The copy must not follow.
+    program.ours.train(program.batches(1))  # This step must not affect the copy.
     program.ours.close_pool()
     program.ours.model = model
     program.ours.optimizers = optimizers
@@ -297,7 +297,7 @@ def _trace(model):
 
 
 def _save_torchscript(program, convert):
-    if program.setup.table == "keyed":  # This is the only way in which TorchScript saves one.
+    if program.setup.table == "keyed":  # TorchScript can save a keyed table only by tracing a frozen copy.
         module = _trace(gqt.freeze(program.ours.model))
     else:
         module = convert(program.ours.model)

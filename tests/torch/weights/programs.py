@@ -1,4 +1,4 @@
-"""Things that programs do to a table, its gradient and its optimizer, to be run with and without `sparsify`."""
+"""Statements that use a table, its gradient and its optimizer, to be run with and without `sparsify`."""
 
 import copy
 import functools
@@ -45,7 +45,7 @@ torch.index_select(w, dim=0, index=ids[0])
 checkpoint(lambda ids: table(ids).sin(), ids, use_reentrant=False)
 torch.autograd.grad(table(ids).pow(3).sum(), w, create_graph=True)[0]
 """.strip().split("\n")
-"""Outputs whose gradient has only rows."""
+"""Outputs with a row-sparse gradient."""
 
 OTHER_OUTPUTS = """
 table(ids) @ w.T
@@ -150,7 +150,7 @@ state["step"] += 5
 kept.append(state)
 w.register_hook(lambda grad: grad * 0.5); None
 """.strip().split("\n")
-"""What lets rows go on waiting."""
+"""Statements that keep updates deferred."""
 
 OTHERS = """
 w
@@ -243,7 +243,7 @@ noise.data = state['exp_avg']; noise
 
 
 class Tagged(torch.Tensor):
-    """A class of another library, such as fastai has for its batches."""
+    """A third-party tensor subclass, like those that fastai uses for batches."""
 
 
 def reloaded(thing):
@@ -267,13 +267,13 @@ def snapshot(thing):
 
 
 def is_deferring(weight):
-    """Tell whether some row's memory is behind now."""
+    """Return whether any row currently has a deferred update."""
     backlog = weight.deferred.backlog
     return backlog is not None and bool(backlog.last.min() < backlog.num_steps)
 
 
 class Run:
-    """One side of a comparison. Both sides draw the same numbers."""
+    """One side of a comparison. Both sides draw the same random numbers."""
 
     def __init__(self, is_ours, seed):
         self.optim = gqt.optim if is_ours else torch.optim
@@ -305,7 +305,7 @@ class Run:
             code = compile(last, line, "eval")
         except SyntaxError:
             code = compile(last, line, "exec")
-        with warnings.catch_warnings(action="ignore"):  # PyTorch advises against several of these spellings.
+        with warnings.catch_warnings(action="ignore"):  # PyTorch warns about several of these statements.
             exec("\n".join(statements), names)
             return eval(code, names)
 
@@ -327,7 +327,7 @@ _NAMES = {**globals(), "F": functional, "scripted": _SCRIPTED, "checkpoint": che
 
 
 class Both:
-    """Does everything with and without us, and compares what it sees."""
+    """Runs each operation with and without gradquorum, and compares the results."""
 
     def __init__(self, seed=0):
         self.runs, self.history = (Run(True, seed), Run(False, seed)), []

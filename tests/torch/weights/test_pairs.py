@@ -1,4 +1,4 @@
-"""Savers, loaders, copies, `freeze` and pools leave a training as it is in plain PyTorch, in any order."""
+"""Saving, loading, copying, `freeze` and pools, in any order, do not change the results of training."""
 
 import gc
 import itertools
@@ -55,7 +55,7 @@ def test_random_features_change_nothing_and_updates_are_deferred_again(setup, re
 
 @pytest.mark.linux
 @pytest.mark.parametrize("setup", WITH_MOST_STATE, ids="-".join)
-def test_each_feature_may_follow_each_other_at_once(setup, repeats, tmp_path):
+def test_any_two_features_can_be_used_back_to_back(setup, repeats, tmp_path):
     every_pair = list(itertools.product(pairs.FEATURES, repeat=2))
     for seed, (first, second) in enumerate(random.Random(0).sample(every_pair, repeats(len(every_pair)))):
         with pairs.running(setup, seed, tmp_path) as program:
@@ -67,7 +67,7 @@ def test_each_feature_may_follow_each_other_at_once(setup, repeats, tmp_path):
 @pytest.mark.soak_only
 @pytest.mark.parametrize("setup", WITH_MOST_STATE, ids="-".join)
 @pytest.mark.parametrize("feature", pairs.FEATURES)
-def test_worker_process_trains_on_after_a_feature(setup, feature, tmp_path):
+def test_worker_process_continues_training_after_each_feature(setup, feature, tmp_path):
     with pairs.running(setup, 0, tmp_path, num_workers=1) as program:
         program.use("open_pool")
         program.train()

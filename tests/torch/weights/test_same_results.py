@@ -1,4 +1,4 @@
-"""Whatever a program does with a sparsified table, it sees what it sees in plain PyTorch."""
+"""Any operation on a sparsified table gives the same result as in plain PyTorch."""
 
 import random
 
@@ -16,7 +16,7 @@ def both():
 
 @pytest.mark.parametrize("set_to_none", [True, False])
 @pytest.mark.parametrize("output", programs.LOOKUPS + programs.OTHER_OUTPUTS)
-def test_output_trains_the_same_and_only_a_lookup_keeps_updates_deferred(both, output, set_to_none):
+def test_gradients_match_pytorch_and_only_lookups_keep_updates_deferred(both, output, set_to_none):
     both.step(output, "None", set_to_none)
     assert both.is_deferring == (output in programs.LOOKUPS)
     both.finish()
@@ -31,15 +31,15 @@ def test_gradient_behaves_like_a_dense_one(both, line):
 
 
 @pytest.mark.parametrize("line", programs.QUICK + programs.OTHERS)
-def test_nobody_sees_an_outdated_row(both, line):
+def test_no_operation_sees_an_outdated_row(both, line):
     both.do(line)
     both.step()
     assert both.is_deferring or line not in programs.QUICK
     both.finish()
 
 
-def test_beta1_that_jumps_close_to_one_gives_the_same_huge_steps(both):
-    """Random programs leave this out: on such large weights, their losses would magnify the rounding."""
+def test_raising_beta1_close_to_one_matches_pytorch(both):
+    """Random programs omit this case: it makes the weights so large that their losses would amplify rounding errors."""
     both.do('group["betas"] = (0.99999, 0.999)')
     for _ in range(20):
         both.step("table(ids) / 1000")
@@ -47,7 +47,7 @@ def test_beta1_that_jumps_close_to_one_gives_the_same_huge_steps(both):
     both.finish()
 
 
-def test_random_programs_see_no_difference(repeats):
+def test_random_programs_match_pytorch(repeats):
     waited = []
     for seed in range(repeats(400)):
         rng, both = random.Random(seed), programs.Both(seed)
@@ -64,7 +64,7 @@ def test_random_programs_see_no_difference(repeats):
     assert sum(waited) > len(waited) / 3
 
 
-def test_updates_are_not_deferred_in_memory_that_other_processes_share(both):
+def test_updates_are_not_deferred_in_shared_memory(both):
     both.do("model.share_memory(); None")
     both.train()
     assert not both.is_deferring

@@ -1,4 +1,4 @@
-"""The data, the model and the loop of the programs in this folder. Its table is large by the limit that users have."""
+"""The data, model and training loop of the programs in this folder. The table reaches the default size threshold."""
 
 import os
 import sys
@@ -39,16 +39,16 @@ def train(model, batches):
 
 
 def save(model):
-    """Save this rank's model, and send what the rank writes to standard error from now on to a file of its own."""
+    """Save this rank's model, and redirect the rank's standard error to its own file."""
     torch.save(model.state_dict(), f"{dist.get_rank()}.pt")
     with open(f"{dist.get_rank()}.err", "w") as file:
         os.dup2(file.fileno(), sys.stderr.fileno())
 
 
 def fork_ranks(work, store):
-    """Run `work` on each rank, and return the exit statuses. Nobody stops a rank when another one fails.
+    """Run `work` on each rank, and return the exit statuses. No launcher kills a rank when another rank fails.
 
-    Unlike the children of `multiprocessing`, these shut their interpreter down as a program does.
+    Unlike `multiprocessing` children, these processes go through normal interpreter shutdown.
     """
     torch.optim.Adam([torch.zeros(1)])  # The first optimizer imports much of PyTorch, which the ranks then inherit.
     children = []

@@ -1,4 +1,4 @@
-"""Rank 1 fails in each of the given ways. Prints the ranks' exit statuses, and the batches that each has begun."""
+"""Makes rank 1 fail in each given way, and prints each rank's exit status and number of started batches."""
 
 import functools
 import json
@@ -31,9 +31,9 @@ def batches(model, failure):
                     batch["input_ids"][0, 0] = common.NUM_ROWS
                 case "killed in forward":
                     model.module.register_forward_hook(kill)
-                case "raises in backward":  # By then the bias has its gradient, and the table has not.
+                case "raises in backward":  # At that point, the bias has a gradient but the table does not.
                     model.module.words.register_forward_hook(lambda _, __, bags: bags.register_hook(throw) and None)
-                case "killed before its rows":  # Only an exchange of rows broadcasts in a step.
+                case "killed before its rows":  # Within a step, only the row exchange broadcasts.
                     dist.ProcessGroup.broadcast = kill
         yield batch
 

@@ -10,7 +10,7 @@ models = []
 
 
 def work():
-    models.append(torch.nn.parallel.DistributedDataParallel(common.Classifier()))  # It lives until the shutdown.
+    models.append(torch.nn.parallel.DistributedDataParallel(common.Classifier()))  # The model lives until shutdown.
     common.train(models[0], common.batches())
     dist.destroy_process_group()
 

@@ -1,4 +1,4 @@
-"""Lightning starts the second rank itself."""
+"""A Lightning program. Lightning starts the second rank itself."""
 
 import common
 import lightning

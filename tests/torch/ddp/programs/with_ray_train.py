@@ -1,4 +1,4 @@
-"""Ray Train's `TorchTrainer`. Ray kills its workers, so each saves its explanation itself."""
+"""A program for Ray Train's `TorchTrainer`. Ray kills its workers, so each worker saves its own report."""
 
 import os
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""One rank of transformers' `Trainer`, which has accelerate wrap the model."""
+"""One rank of transformers' `Trainer`, which wraps the model through accelerate."""
 
 import common
 import transformers
