@@ -1,7 +1,7 @@
-"""The examples in docstrings print what they say.
+"""The examples in docstrings print the output that they show.
 
-They are read from the source: doctest's own finder passes over a class that names another module as its own, as the
-public ones do.
+The examples are read from the source, because doctest's finder skips a class whose `__module__` names another module,
+as our public classes do.
 """
 
 import ast
@@ -44,7 +44,7 @@ def test_examples_are_found():
 
 
 @pytest.mark.parametrize(("module", "text"), EXAMPLES)
-def test_example_prints_what_it_says(module, text):
+def test_docstring_example_prints_the_documented_output(module, text):
     if (part := f"{module}.".split(".")[1]) in ADAPTERS:
         pytest.importorskip(part)
     names = dict(vars(importlib.import_module(module)))

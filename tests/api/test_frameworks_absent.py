@@ -1,4 +1,4 @@
-"""Where no framework is loaded none is loaded, and where one is missing it is named."""
+"""gradquorum imports no framework unless it is used, and its errors name a missing framework."""
 
 import re
 import subprocess
@@ -15,7 +15,7 @@ def output_of(code):
     return done.stdout
 
 
-def test_what_is_used_without_a_framework_loads_none():
+def test_numpy_usage_imports_no_framework():
     code = (
         "import numpy as np, gradquorum as gq; acc = gq.SparseConditionalAccumulator('float32', (5, 1))\n"
         "acc.apply_grad([1], [[1.0]]); acc.apply_indexed_slices_grad(([1], [[1.0]])); acc.take_grad(1)\n"
@@ -29,7 +29,7 @@ NEEDS = [("torch", "needs PyTorch"), ("jax", "needs JAX"), ("tensorflow", "needs
 
 
 @pytest.mark.parametrize(("name", "words"), NEEDS)
-def test_a_missing_framework_is_named(name, words):
+def test_import_error_names_the_missing_framework(name, words):
     code = (
         f"import sys; sys.modules['{name}'] = None\n"
         f"try: import gradquorum.{name}\n"
@@ -41,7 +41,7 @@ def test_a_missing_framework_is_named(name, words):
 
 @pytest.mark.posix(reason="Windows refuses Ray before it is imported")
 @pytest.mark.slow
-def test_a_missing_ray_is_named_and_no_thread_dies_of_it():
+def test_ray_target_without_ray_raises_and_leaves_no_thread():
     code = (
         "import sys, threading, gradquorum as gq; sys.modules['ray'] = None\n"
         "try: gq.SparseConditionalAccumulator('float32', target='ray')\n"
@@ -50,7 +50,7 @@ def test_a_missing_ray_is_named_and_no_thread_dies_of_it():
     assert re.fullmatch(r"target='ray': needs Ray: pip install ray 1\n", output_of(code))
 
 
-def test_other_names_are_no_attributes():
+def test_unknown_attribute_raises_attribute_error():
     import gradquorum as gq
 
     with pytest.raises(AttributeError, match="has no attribute 'numpy'"):

@@ -1,4 +1,4 @@
-"""Names are loaded when they are first used, and a program notices nothing of that."""
+"""Public names are imported lazily on first use, which is transparent to programs."""
 
 import subprocess
 
@@ -30,13 +30,13 @@ def test_import_loads_no_numpy():
     assert "numpy" not in output_of("import sys, gradquorum; print(*sys.modules)")
 
 
-def test_path_of_a_class_needs_no_import():
+def test_submodule_attributes_resolve_without_an_explicit_import():
     code = "import gradquorum as gq; print(gq.core.inputs.specs.SparseSpec is gq.SparseSpec, hasattr(gq.core, 'none'))"
     assert output_of(code) == ["True", "False"]
 
 
 @pytest.mark.parametrize("package", PACKAGES)
-def test_threads_may_be_the_first_to_use_all_names_at_once(package):
+def test_concurrent_first_access_to_lazy_names_is_thread_safe(package):
     names = pytest.importorskip(package).__all__
     assert output_of(f"import {package} as package\n{IN_THREADS}") == [str(len(names))]
 

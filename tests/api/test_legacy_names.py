@@ -1,4 +1,4 @@
-"""Modules that have moved are found in every way in which programs name them, and so is the source of a public name."""
+"""Moved modules import under their old paths, and `pickle` and `inspect` find every public name."""
 
 import inspect
 import pickle
@@ -23,13 +23,13 @@ from tests.released import surface
         "import gradquorum; found = gradquorum.errors.ClosedError",
     ],
 )
-def test_old_module_is_found_by_a_program_that_names_it_first(program):
+def test_old_module_path_works_with_every_import_form(program):
     code = f"{program}; import gradquorum; assert found is gradquorum.ClosedError"
     done = subprocess.run([sys.executable, "-W", "error", "-c", code], capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_module_that_never_was_is_not_found():
+def test_unknown_module_is_not_found():
     with pytest.raises(ModuleNotFoundError):
         import gradquorum.error  # noqa: F401
     assert not hasattr(gq, "error")

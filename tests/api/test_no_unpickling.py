@@ -1,6 +1,6 @@
-"""No server, client or file reader can unpickle, or make objects of bytes in another way that runs code.
+"""No server, client or file reader can unpickle, or deserialize in any other way that runs code.
 
-Only a pool does, whose purpose is to run its chief's code: between that chief and the workers that it has started.
+Only a pool unpickles, because its purpose is to run the chief's code in the workers that the chief started.
 """
 
 import ast
@@ -34,7 +34,7 @@ PICKLING_FILES = {
     "torch/pool/fingerprints.py",
 }
 MARKS_MEMORY = "from pickle import PickleBuffer"
-"""A view of memory, by which Ray knows what to send without a copy. It reads nothing."""
+"""An allowed import. `PickleBuffer` marks memory that Ray can send without a copy, and deserializes nothing."""
 
 
 def names_in(tree):
@@ -50,28 +50,28 @@ def names_in(tree):
             yield node.id
         elif isinstance(node, ast.keyword):
             yield node.arg
-        elif isinstance(node, ast.Constant):  # what `import_module` or `getattr` is given
+        elif isinstance(node, ast.Constant):  # A string could be passed to `import_module` or `getattr`.
             yield node.value
 
 
-def makes_objects(tree):
-    """Whether anything calls `eval`, `exec`, a `load`, or the `recv` of a connection, which unpickles."""
+def calls_deserializer(tree):
+    """Return whether the code calls `eval`, `exec`, `load`, or a connection's `recv`, which unpickles."""
     for node in ast.walk(tree):
         if not isinstance(node, ast.Call):
             continue
         name = node.func.attr if isinstance(node.func, ast.Attribute) else getattr(node.func, "id", "")
-        if name in {"eval", "exec", "load"} or (name == "recv" and not node.args):  # that of a socket takes a size
+        if name in {"eval", "exec", "load"} or (name == "recv" and not node.args):  # A socket's `recv` takes a size.
             return True
     return False
 
 
 def can_unpickle(source):
     tree = ast.parse(source)
-    return bool(UNPICKLERS & set(names_in(tree))) or makes_objects(tree)
+    return bool(UNPICKLERS & set(names_in(tree))) or calls_deserializer(tree)
 
 
 @pytest.mark.slow
-def test_nothing_in_the_package_but_the_pool_can_unpickle():
+def test_only_the_pool_can_unpickle():
     sources = {path.relative_to(PACKAGE).as_posix(): path.read_text("utf-8") for path in PACKAGE.rglob("*.py")}
     assert {
         "core/checkpoint/files.py",
@@ -101,5 +101,5 @@ def test_nothing_in_the_package_but_the_pool_can_unpickle():
         "eval(x)",
     ],
 )
-def test_search_for_what_can_unpickle_finds_it(source):
+def test_unpickling_detector_flags_unsafe_code(source):
     assert can_unpickle(source)

@@ -1,4 +1,4 @@
-"""The surface: names, signatures, docstrings, what an import costs and loads, and the README's example."""
+"""The public API: names, signatures, docstrings, the side effects of importing, and the README's examples."""
 
 import importlib.util
 import inspect
@@ -100,7 +100,7 @@ SHARED = {
     "last_sequence": "self, worker",
     "discard": "self",
     "close": "self, for_all=False",
-    "rounds": "self, num_required, *, num_rounds=None, timeout=None",  # num_rounds: beyond what is specified
+    "rounds": "self, num_required, *, num_rounds=None, timeout=None",
     "state_dict": "self",
     "load_state_dict": "self, state",
     "save": "self, path",
@@ -118,7 +118,7 @@ PROPERTIES = [
 ]  # fmt: skip
 
 
-def normal(signature):
+def unannotated(signature):
     """Return a signature without annotations, as text."""
     parameters = [p.replace(annotation=inspect.Parameter.empty) for p in signature.parameters.values()]
     return str(inspect.Signature(parameters))
@@ -138,13 +138,13 @@ def test_all_has_the_public_names_and_no_others():
 
 
 @pytest.mark.parametrize("path", SIGNATURES)
-def test_signature_is_exactly_the_specified_one(path):
+def test_public_signature_is_unchanged(path):
     expected = "(" + " ".join(SIGNATURES[path].split()) + ")"
-    assert normal(inspect.signature(find(path))) == expected
+    assert unannotated(inspect.signature(find(path))) == expected
 
 
 @pytest.mark.parametrize("name", CLASSES)
-def test_take_in_the_background_has_the_arguments_of_a_take(name):
+def test_async_take_methods_have_the_arguments_of_take_grad(name):
     kind = getattr(gq, name)
     for method in ("submit_take", "take_async" if kind is gq.AccumulatorGroup else "take_grad_async"):
         parameters = inspect.signature(getattr(kind, method)).parameters
@@ -192,11 +192,11 @@ TORCH_SIGNATURES = {
 
 @pytest.mark.frameworks
 @pytest.mark.parametrize("name", TORCH_SIGNATURES)
-def test_name_for_torch_models_is_exported_and_listed_with_its_signature(name):
+def test_torch_name_is_exported_and_documented_and_keeps_its_signature(name):
     adapter = pytest.importorskip("gradquorum.torch")
     assert name in adapter.__all__
     assert f"`{name}`" in (ROOT / "docs" / "api.md").read_text(encoding="utf-8")
-    assert normal(inspect.signature(getattr(adapter, name))) == f"({TORCH_SIGNATURES[name]})"
+    assert unannotated(inspect.signature(getattr(adapter, name))) == f"({TORCH_SIGNATURES[name]})"
 
 
 def public_objects():
@@ -242,7 +242,7 @@ SHOWN = {
 
 
 @pytest.mark.parametrize("name", SHOWN)
-def test_class_shows_what_is_for_its_users_and_nothing_else(name):
+def test_class_exposes_only_its_intended_public_attributes(name):
     assert [attribute for attribute in dir(getattr(gq, name)) if not attribute.startswith("_")] == SHOWN[name]
 
 
@@ -270,7 +270,7 @@ def test_methods_document_what_they_return_and_raise(name):
                 assert section in documentation or refers, f"{name}.{method} lacks {section}"
 
 
-def test_classes_document_their_arguments_and_threads():
+def test_classes_document_their_arguments_and_an_example():
     for name in CLASSES:
         documentation = inspect.getdoc(getattr(gq, name))
         assert "Args:" in documentation or "of `SparseConditionalAccumulator`" in documentation
@@ -284,7 +284,7 @@ def run_python(code, *options):
 
 
 def test_import_loads_no_framework_and_nothing_heavy():
-    # What it costs in milliseconds is measured by the benchmarks.
+    # The benchmarks measure the import time.
     code = (
         "import json, logging, sys, numpy; own = {*sys.modules}; from gradquorum import AccumulatorGroup, connect; "
         "print(json.dumps([*{*sys.modules} - own]))"
@@ -315,7 +315,7 @@ def test_import_loads_no_code_for_statistics_reports_or_checkpoints():
     assert [name for name in loaded if name.startswith(lazy)] == []
 
 
-def test_import_is_quiet_and_warns_of_nothing():
+def test_import_prints_nothing_and_does_not_warn():
     done = subprocess.run(
         [sys.executable, "-W", "error", "-c", "from gradquorum import *"], capture_output=True, text=True, timeout=60
     )
@@ -326,13 +326,13 @@ def test_import_starts_no_thread():
     assert run_python("import threading; from gradquorum import *; print(threading.active_count())").strip() == "1"
 
 
-def test_version_and_engine_name():
+def test_version_and_engine_name_are_valid():
     assert re.fullmatch(r"\d+\.\d+\.\d+\S*", gq.__version__)
     assert gq.engine_name in ("native", "reference")
 
 
 def examples_of(page):
-    """Return each Python block of a page that a block of output follows, with that output."""
+    """Return `(code, output)` for each Python block of a page that is followed by an output block."""
     text = (ROOT / page).read_text(encoding="utf-8")
     blocks = re.findall(r"^```(\w*)\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
     return [
@@ -342,14 +342,14 @@ def examples_of(page):
     ]
 
 
-def test_readme_examples_print_what_they_say():
+def test_readme_examples_print_the_documented_output():
     examples = examples_of("README.md") + examples_of("docs/accumulator.md")
     assert examples
     for code, output in examples:
         assert run_python(code, "-W", "error::UserWarning").split() == output.split()
 
 
-def test_dir_lists_what_is_public_and_nothing_else():
+def test_dir_lists_only_public_names():
     adapters = {name for name in ("jax", "ray", "tensorflow", "torch") if importlib.util.find_spec(name)}
     assert set(dir(gq)) == {*gq.__all__, "init", "metrics", "optim", "typing", *adapters}
-    assert dict(inspect.getmembers(gq)).keys() >= {*dir(gq)}  # as `help` does: none asks for what is not installed
+    assert dict(inspect.getmembers(gq)).keys() >= {*dir(gq)}  # `help` does this, so it must not need missing packages.

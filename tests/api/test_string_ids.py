@@ -1,4 +1,4 @@
-"""`string_ids` is XXH3-64 for ever, and takes the arrays that people have."""
+"""`string_ids` always computes XXH3-64, and accepts the common array and data frame types."""
 
 import sys
 
@@ -8,7 +8,7 @@ import pytest
 import gradquorum as gq
 
 EMPTY = 0x2D06800538D394C2
-"""XXH3-64 of no bytes, from its specification."""
+"""The XXH3-64 hash of empty input, from the specification."""
 WORDS = ["alice", "", "Zoë 🙂", "a\0", "x" * 300]
 IDS = [5593767425381308080, 3244421341483603138, -7649766438297999603, 970730967732026843, -6498214460798782124]
 
@@ -29,12 +29,12 @@ if hasattr(np.dtypes, "StringDType"):  # NumPy 2 added it.
 
 
 @pytest.mark.parametrize("form", FORMS.values(), ids=FORMS)
-def test_each_form_gives_the_same_ids(form):
+def test_every_container_type_gives_the_same_ids(form):
     np.testing.assert_array_equal(gq.string_ids(form(WORDS)), np.array(IDS), strict=True)
 
 
 @pytest.mark.parametrize("shape", [(), (0,), (2, 0), (2, 3)])
-def test_shape_is_kept(shape):
+def test_ids_have_the_shape_of_the_input(shape):
     for strings in np.full(shape, "alice"), np.full(shape, "alice").tolist():
         np.testing.assert_array_equal(gq.string_ids(strings), np.full(shape, IDS[0]), strict=True)
 
@@ -53,12 +53,12 @@ def test_shape_is_kept(shape):
         ({"a"}, "expected an ordered collection"),
     ],
 )
-def test_what_is_no_string_is_rejected_by_position(strings, words):
+def test_invalid_input_is_rejected_with_its_position_or_a_fix(strings, words):
     with pytest.raises(gq.InvalidArgumentError, match=words):
         gq.string_ids(strings)
 
 
-def test_missing_package_is_named(monkeypatch):
+def test_missing_xxhash_raises_with_an_install_hint(monkeypatch):
     monkeypatch.setitem(sys.modules, "xxhash", None)
     with pytest.raises(ModuleNotFoundError, match="pip install xxhash"):
         gq.string_ids(["a"])
@@ -86,7 +86,7 @@ COLUMNS = {
 
 @pytest.mark.frameworks
 @pytest.mark.parametrize("package", COLUMNS)
-def test_columns_of_data_frames_give_the_same_ids_and_their_nulls_are_rejected(package):
+def test_data_frame_columns_give_the_same_ids_and_reject_nulls(package):
     module = pytest.importorskip(package)
     for column in COLUMNS[package](module, WORDS):
         assert gq.string_ids(column).ravel().tolist() == IDS, type(column)

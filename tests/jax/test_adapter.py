@@ -1,4 +1,4 @@
-"""`gradquorum.jax`: gradients in and out, outside and inside of traced functions."""
+"""`gradquorum.jax`: applying and taking gradients, eagerly and in traced functions."""
 
 import numpy as np
 import pytest
@@ -17,16 +17,16 @@ MERGED = np.array([[3, 4], [6, 8]])
 
 
 def both(apply):
-    """Return the call as it is and as a traced function."""
+    """Parametrize a test with `run`, which leaves a function eager or wraps it in `jax.jit`."""
     return pytest.mark.parametrize("run", [lambda function: function, jax.jit], ids=["eager", "jit"])(apply)
 
 
-def fails(run):
+def error_type(run):
     return gq.InvalidArgumentError if run is not jax.jit else jax.errors.JaxRuntimeError
 
 
 @both
-def test_worker_of_sync_replicas_takes_gradients(run):
+def test_apply_grad_accepts_a_sync_replicas_worker(run):
     options = {"expected_workers": 1, "max_per_worker": 1}
     group = gq.AccumulatorGroup({"table": gq.SparseSpec("float32", (10, 2))}, **options)
     acc = gq.SparseConditionalAccumulator("float32", (10, 2), **options)
@@ -38,7 +38,7 @@ def test_worker_of_sync_replicas_takes_gradients(run):
 
 @both
 @pytest.mark.parametrize("form", ["pair", "bcoo"])
-def test_gradients_go_in(make, run, form):
+def test_apply_grad_accepts_pairs_and_bcoo(make, run, form):
     acc = make.sparse("float32", (10, 2))
 
     def apply(ids, rows):
@@ -54,7 +54,7 @@ def test_gradients_go_in(make, run, form):
 
 
 @both
-def test_dense_worker_and_group(make, run):
+def test_apply_grad_accepts_a_dense_accumulator_a_worker_and_a_group(make, run):
     dense, acc = make.dense("float32", (2,)), make.sparse("float32", (10, 2))
     group = make.group({"emb": gq.SparseSpec("float32", (10, 2)), "bias": gq.DenseSpec("float32", (2,))})
 
@@ -75,7 +75,7 @@ def test_dense_worker_and_group(make, run):
 
 
 @both
-def test_a_stale_gradient_is_dropped_and_the_step_may_be_traced(make, run):
+def test_stale_gradient_is_dropped_and_local_step_can_be_traced(make, run):
     acc = make.sparse("float32", (10, 2))
     acc.set_global_step(3)
 
@@ -89,24 +89,24 @@ def test_a_stale_gradient_is_dropped_and_the_step_may_be_traced(make, run):
 
 
 @both
-def test_a_wrong_gradient_is_an_error_and_changes_nothing(make, run):
+def test_invalid_gradient_raises_and_changes_nothing(make, run):
     acc = make.sparse("float32", (10, 2))
 
     def apply(ids, rows):
         return gqj.apply_grad(acc, (ids, rows))
 
     apply = run(apply)
-    with unchanged(acc), pytest.raises(fails(run), match="index is 10 exceeded 10"):
+    with unchanged(acc), pytest.raises(error_type(run), match="index is 10 exceeded 10"):
         jax.block_until_ready(apply(np.array([3, 10, 4]), ROWS))
-    with unchanged(acc), pytest.raises(fails(run), match="expected values dim 1 to be 2, got 1"):
+    with unchanged(acc), pytest.raises(error_type(run), match="expected values dim 1 to be 2, got 1"):
         jax.block_until_ready(apply(IDS, ROWS[:, :1]))
     assert bool(apply(IDS, ROWS))
 
 
 @both
-def test_a_mapping_for_what_is_no_group_is_rejected(make, run):
+def test_mapping_of_gradients_is_rejected_without_a_group(make, run):
     acc = make.sparse("float32", (10, 2))
-    with unchanged(acc), pytest.raises(fails(run), match="mapping of gradients requires a group"):
+    with unchanged(acc), pytest.raises(error_type(run), match="mapping of gradients requires a group"):
         jax.block_until_ready(run(lambda rows: gqj.apply_grad(acc, {"emb": (IDS, rows)}))(ROWS))
 
 
@@ -136,7 +136,7 @@ def test_zero_copy_in_a_traced_function_and_vmap_are_rejected(make):
 
 
 @only_local("large arrays cross a callback the same way for every target")
-def test_large_gradients_cross_a_callback(make):
+def test_large_gradient_is_applied_under_jit(make):
     acc = make.sparse("float32", (20_000, 64))
     rows = jnp.ones((20_000, 64))
     assert bool(jax.jit(lambda ids, rows: gqj.apply_grad(acc, (ids, rows * 2)))(jnp.arange(20_000), rows))
@@ -145,7 +145,7 @@ def test_large_gradients_cross_a_callback(make):
 
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16", "float32", "complex64"])
 @pytest.mark.parametrize("size", [None, 2, 5])
-def test_gradients_come_out_in_every_dtype(make, dtype, size):
+def test_take_grad_keeps_the_dtype_and_pads_to_size(make, dtype, size):
     acc = make.sparse(dtype, (10, 2))
     gqj.apply_grad(acc, (IDS, jnp.asarray(ROWS).astype(dtype)))
     ids, rows = gqj.take_grad(acc, 1, timeout=0, size=size)
@@ -157,7 +157,7 @@ def test_gradients_come_out_in_every_dtype(make, dtype, size):
     assert not np.asarray(table).astype(complex)[[0, 9]].any()
 
 
-def test_gradients_come_out_in_a_traced_function(make):
+def test_take_grad_works_under_jit(make):
     acc = make.sparse("float32", (10, 2))
 
     @jax.jit
@@ -173,7 +173,7 @@ def test_gradients_come_out_in_a_traced_function(make):
     assert acc.global_step == 2
 
 
-def test_bcoo_comes_out_in_a_traced_function(make):
+def test_take_bcoo_works_under_jit(make):
     acc = make.sparse("float32", (10, 2))
     gqj.apply_grad(acc, (IDS, ROWS))
     dense = jax.jit(lambda: gqj.take_bcoo(acc, 1, size=4, timeout=0).todense() * 2)()
@@ -181,7 +181,7 @@ def test_bcoo_comes_out_in_a_traced_function(make):
     assert dense.sum() == 2 * MERGED.sum()
 
 
-def test_a_take_waits_for_its_quorum(make):
+def test_take_grad_waits_for_the_quorum(make):
     acc = make.sparse("float32", (10, 2))
     call = Call(gqj.take_grad, acc, 2)
     wait_for_waiters(acc, 1)
@@ -191,7 +191,7 @@ def test_a_take_waits_for_its_quorum(make):
 
 
 @both
-def test_a_round_of_more_rows_than_size_is_kept(make, run):
+def test_take_grad_raises_and_keeps_the_round_if_size_is_too_small(make, run):
     acc = make.sparse("float32", (10, 2))
     gqj.apply_grad(acc, (IDS, ROWS))
     expected = jax.errors.JaxRuntimeError
@@ -202,7 +202,7 @@ def test_a_round_of_more_rows_than_size_is_kept(make, run):
     assert acc.num_undelivered == 0
 
 
-def test_a_round_whose_rows_have_dims_that_a_traced_function_did_not_expect_is_kept(make):
+def test_take_grad_with_size_raises_and_keeps_the_round_on_a_row_shape_mismatch(make):
     acc = make.sparse("float32", (10,))
     acc.apply_grad(IDS, np.ones((len(IDS), 4), np.float32))
     with pytest.raises(jax.errors.JaxRuntimeError, match=r"expected rows of the declared shape \(\), got \(4,\)"):
@@ -210,7 +210,7 @@ def test_a_round_whose_rows_have_dims_that_a_traced_function_did_not_expect_is_k
     assert acc.num_undelivered == 1
 
 
-def test_a_round_that_cannot_be_put_on_the_device_is_kept(make):
+def test_take_grad_keeps_the_round_if_the_device_transfer_fails(make):
     acc = make.sparse("float32", (10, 2))
     gqj.apply_grad(acc, (IDS, ROWS))
     with jax.transfer_guard("disallow_explicit"), pytest.raises(jax.errors.JaxRuntimeError, match="Disallowed"):
@@ -218,12 +218,12 @@ def test_a_round_that_cannot_be_put_on_the_device_is_kept(make):
     assert acc.num_undelivered == 1
 
 
-def test_bcoo_of_a_list_of_traced_ids():
+def test_as_bcoo_accepts_a_list_of_traced_ids():
     made = jax.jit(lambda first: gqj.as_bcoo([first, first + 1], jnp.ones((2, 1)), 10))(3)
     assert made.indices.ravel().tolist() == [3, 4]
 
 
-def test_ids_that_jax_cannot_hold_are_an_error_and_the_round_is_kept(make):
+def test_take_grad_raises_and_keeps_the_round_if_ids_need_x64(make):
     acc = make.sparse("float32", None)
     acc.apply_grad([2**40], [[1.0]])
     with pytest.raises(gq.InvalidArgumentError, match=r"got 1099511627776; set jax.config.update\(\"jax_enable_x64\""):
@@ -237,7 +237,7 @@ def test_ids_that_jax_cannot_hold_are_an_error_and_the_round_is_kept(make):
         jax.config.update("jax_enable_x64", False)
 
 
-def test_dtypes_that_jax_narrows_are_rejected_before_anything_is_taken(make):
+def test_take_grad_rejects_float64_without_x64_and_changes_nothing(make):
     acc = make.sparse("float64", (10, 2))
     acc.apply_grad(IDS, ROWS.astype(np.float64))
     with unchanged(acc), pytest.raises(gq.InvalidDTypeError, match=r"float64; set jax\.config\.update"):
@@ -254,13 +254,13 @@ def test_dtypes_that_jax_narrows_are_rejected_before_anything_is_taken(make):
         ([1], 1.0, r"got shapes \(1,\) and \(\)"),
     ],
 )
-def test_ids_and_rows_that_make_no_matrix_are_rejected(ids, rows, words):
+def test_as_bcoo_rejects_invalid_ids_and_rows(ids, rows, words):
     with pytest.raises(gq.InvalidArgumentError, match=words):
         gqj.as_bcoo(jnp.asarray(ids), rows, 10)
     assert gqj.as_bcoo([], jnp.zeros((0, 2)), 10).shape == (10, 2)
 
 
-def test_odd_arguments_are_rejected_and_nothing_is_taken(make):
+def test_invalid_arguments_are_rejected_and_change_nothing(make):
     acc = make.sparse("float32", None)
     group = make.group({"a": gq.SparseSpec("float32", (10, 2)), "b": gq.DenseSpec("float32", None)})
     acc.apply_grad(IDS, ROWS)
@@ -285,8 +285,8 @@ def test_odd_arguments_are_rejected_and_nothing_is_taken(make):
         gqj.take_grad(group, 2, timeout=0)
 
 
-def test_gradients_go_in_and_out_where_jax_rejects_silent_transfers(make, monkeypatch):
-    monkeypatch.setattr("gradquorum.jax.tracing._outside", None)  # as in a first call
+def test_apply_and_take_work_when_implicit_transfers_are_disallowed(make, monkeypatch):
+    monkeypatch.setattr("gradquorum.jax.tracing._outside", None)  # Reset the cache, as before the first call.
     acc = make.sparse("float32", (10, 2))
     grad = jax.device_put((IDS, ROWS))
     with jax.transfer_guard("disallow"):
@@ -295,7 +295,7 @@ def test_gradients_go_in_and_out_where_jax_rejects_silent_transfers(make, monkey
     np.testing.assert_array_equal(rows, MERGED)
 
 
-def test_ids_beyond_jax_s_integers_are_rejected_and_not_truncated(make):
+def test_64_bit_ids_are_rejected_instead_of_truncated_without_x64(make):
     acc = make.sparse("float32", (10, 1))
     ids, rows = np.array([2**32 + 5]), np.ones((1, 1), np.float32)
     with pytest.raises(gq.InvalidArgumentError, match="got 4294967301 to 4294967301; set jax"):

@@ -1,4 +1,4 @@
-"""Arrays and BCOO matrices of JAX wherever arrays go: what is accepted, and what is refused."""
+"""Which JAX arrays and BCOO matrices the accumulators accept, and which they reject."""
 
 import os
 import subprocess
@@ -29,7 +29,7 @@ def taken(acc):
 
 
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16", "float32", "complex64"])
-def test_every_dtype_crosses(make, dtype):
+def test_jax_values_keep_their_dtype(make, dtype):
     acc = make.sparse(getattr(jnp, dtype), (10, 2))
     assert acc.dtype.name == dtype
     assert acc.apply_grad(jnp.asarray(IDS), jnp.asarray(ROWS).astype(dtype), local_step=jnp.int32(0))
@@ -54,7 +54,7 @@ def test_a_dense_gradient_of_a_narrower_dtype_is_converted(make, dtype):
 
 
 @pytest.mark.parametrize("dtype", ["float8_e4m3fn", "bfloat16"])
-def test_a_dense_gradient_of_floats_is_no_gradient_of_integers(make, dtype):
+def test_integer_accumulator_rejects_a_dense_float_gradient(make, dtype):
     dense = make.dense("int32", (3, 2), reduction_type="SUM")
     with unchanged(dense), pytest.raises(gq.InvalidDTypeError, match="that kind of dtype would lose information"):
         dense.apply_grad(jnp.asarray(ROWS).astype(dtype))
@@ -73,7 +73,7 @@ def donated(array):
 
 
 @pytest.mark.parametrize("gone", [deleted, donated])
-def test_arrays_that_are_gone_are_rejected(make, gone):
+def test_deleted_or_donated_arrays_are_rejected(make, gone):
     acc, dense = make.sparse("float32", (10, 2)), make.dense("float32", (3, 2))
     for call in (
         lambda: acc.apply_grad(IDS, gone(ROWS)),
@@ -88,7 +88,7 @@ def test_arrays_that_are_gone_are_rejected(make, gone):
 
 
 @only_local("arrays are lent within a process")
-def test_a_borrowed_array_that_is_deleted_or_donated_afterwards_is_still_right(make):
+def test_borrowed_array_stays_valid_after_it_is_donated_and_deleted(make):
     for _ in range(2):
         acc, rows = make.sparse("float32", (10, 2)), jnp.asarray(ROWS) + 0
         assert acc.apply_grad([1, 3, 7], rows, copy=False).lent
@@ -114,18 +114,18 @@ for spec in (PartitionSpec("x", "y"), PartitionSpec("x"), PartitionSpec(None, "y
 
 
 @only_local("what is sharded never reaches a target")
-def test_an_array_that_is_sharded_over_devices_is_taken_whole(make):
+def test_array_sharded_over_devices_is_accepted(make):
     flags = {"XLA_FLAGS": "--xla_force_host_platform_device_count=4", "JAX_PLATFORMS": "cpu"}
     subprocess.run([sys.executable, "-c", SHARDED], env={**os.environ, **flags}, check=True, timeout=120)
 
 
 @only_local("arrays are lent within a process")
-def test_an_array_is_read_where_it_lies(make):
+def test_jax_array_is_applied_zero_copy(make):
     acc, rows = make.sparse("float32", (10, 2)), jnp.asarray(ROWS)
     assert np.asarray(rows).ctypes.data == rows.unsafe_buffer_pointer()
     receipt = acc.apply_grad(jnp.asarray([1, 3, 7]), rows, copy=False)
     assert receipt.lent
-    del rows  # the accumulator keeps the memory
+    del rows  # The accumulator keeps the buffer alive.
     np.testing.assert_array_equal(taken(acc).values, ROWS)
     assert receipt.released
 
@@ -142,7 +142,7 @@ def test_bcoo_is_accepted_with_repeats_and_with_padding(make):
     np.testing.assert_array_equal(result.values, [[3, 4], [6, 8]])
 
 
-def test_bcoo_of_bfloat16_and_of_scalar_rows_and_without_rows(make):
+def test_bcoo_is_accepted_with_bfloat16_scalar_rows_or_no_rows(make):
     acc = make.sparse("bfloat16", (10, 2))
     assert acc.apply_indexed_slices_grad(bcoo(rows=jnp.asarray(ROWS, jnp.bfloat16)))
     np.testing.assert_array_equal(taken(acc).values.astype(np.float32), [[3, 4], [6, 8]])
@@ -154,7 +154,7 @@ def test_bcoo_of_bfloat16_and_of_scalar_rows_and_without_rows(make):
     assert taken(empty).values.shape == (0, 2)
 
 
-def test_bcoo_in_a_group_and_arrays_for_dense_members(make):
+def test_group_accepts_bcoo_and_dense_jax_arrays(make):
     group = make.group({"emb": gq.SparseSpec(jnp.float32, (10, 2)), "bias": gq.DenseSpec(jnp.bfloat16, (2,))})
     assert group.apply({"emb": bcoo(), "bias": jnp.ones(2, jnp.bfloat16)})
     result = group.take(1, timeout=0)
@@ -178,7 +178,7 @@ BAD = {
 
 
 @pytest.mark.parametrize("form", BAD)
-def test_other_gradients_are_rejected(make, form):
+def test_invalid_sparse_gradients_are_rejected(make, form):
     build, words = BAD[form]
     acc = make.sparse("float32", (10, 2))
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=words):
@@ -186,7 +186,7 @@ def test_other_gradients_are_rejected(make, form):
 
 
 @pytest.mark.parametrize("values", [lambda: bcoo(), lambda: jnp.asarray(ROWS, jnp.int32), lambda: jax.random.key(0)])
-def test_other_values_are_rejected(make, values):
+def test_invalid_values_are_rejected(make, values):
     acc, dense = make.sparse("float32", (10, 2)), make.dense("float32", (3, 2))
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError):
         acc.apply_grad(IDS, values())
@@ -196,14 +196,14 @@ def test_other_values_are_rejected(make, values):
 
 
 @pytest.mark.parametrize("ids", [[3.0], [True]])
-def test_ids_that_are_no_integers_are_rejected(make, ids):
+def test_non_integer_ids_are_rejected(make, ids):
     acc = make.sparse("float32", (10, 2))
     with unchanged(acc), pytest.raises(gq.InvalidDTypeError, match="indices"):
         acc.apply_grad(jnp.asarray(ids), ROWS[:1])
 
 
 @only_local("what is traced never reaches a target")
-def test_tracers_are_rejected_and_told_what_to_call(make):
+def test_tracers_are_rejected_with_a_hint_to_use_the_jax_adapter(make):
     acc = make.sparse("float32", (10, 2))
     calls = [
         lambda rows: acc.apply_grad(IDS, rows),

@@ -1,4 +1,4 @@
-"""Trees and states with Equinox, Flax and Orbax: training, saving and restoring."""
+"""Training, saving and restoring with Equinox, Flax and Orbax."""
 
 import copy
 import io
@@ -15,7 +15,7 @@ optax = pytest.importorskip("optax")
 eqx = pytest.importorskip("equinox")
 serialization = pytest.importorskip("flax.serialization")
 train_state = pytest.importorskip("flax.training.train_state")
-ocp = pytest.importorskip("orbax.checkpoint")  # comes with Flax
+ocp = pytest.importorskip("orbax.checkpoint")  # Flax installs Orbax.
 gqj = pytest.importorskip("gradquorum.jax")
 
 modes = pytest.mark.parametrize("jit", [False, True], ids=["eager", "jit"])
@@ -51,7 +51,7 @@ def test_an_equinox_model_is_trained(jit, pick):
     assert (model.counter, model.activation) == (7, jax.nn.relu)
 
 
-def test_none_may_stand_for_a_whole_subtree():
+def test_apply_updates_accepts_none_for_a_whole_subtree():
     got = gqj.apply_updates({"frozen": [1, 2], "gone": None, "x": 1.0}, {"frozen": None, "gone": [1], "x": 2.0})
     assert got == {"frozen": [1, 2], "gone": None, "x": 3}
 
@@ -119,7 +119,7 @@ SAVERS = {
 @pytest.mark.filterwarnings("ignore:jax.sharding.SingleDeviceSharding is deprecated:DeprecationWarning")  # in Orbax
 @pytest.mark.filterwarnings("ignore:Sharding info not provided")
 @pytest.mark.parametrize("saver", SAVERS)
-def test_a_restored_state_continues_like_the_original_and_apart_from_it(saver, tmp_path, caplog):
+def test_restored_state_continues_like_the_original_and_independently(saver, tmp_path, caplog):
     params = {"table": jnp.zeros((4, 1))}
     tx = gqj.MultiSteps(optax.sgd(1.0, momentum=0.5), 2)
     state = tx.init(params)
@@ -135,7 +135,7 @@ def test_a_restored_state_continues_like_the_original_and_apart_from_it(saver, t
 
 
 @modes
-def test_a_state_that_was_saved_between_steps_says_what_it_has_lost(jit, caplog):
+def test_state_restored_mid_accumulation_logs_its_lost_gradients(jit, caplog):
     params = {"table": jnp.zeros((4, 1))}
     tx = gqj.MultiSteps(optax.sgd(1.0), 2, size=2)
     update = jax.jit(tx.update) if jit else tx.update
@@ -146,7 +146,7 @@ def test_a_state_that_was_saved_between_steps_says_what_it_has_lost(jit, caplog)
 
 
 @modes
-def test_weights_may_be_counted_by_jax(jit):
+def test_weight_can_be_a_jax_array(jit):
     acc = gq.SparseConditionalAccumulator("float32", (4, 1), reduction_type="MEAN_BY_WEIGHT")
 
     def offer(grad, mask):

@@ -1,4 +1,4 @@
-"""`gradquorum.jax.MultiSteps`: several gradients merged before an optax transformation steps, without a dense table."""
+"""`gradquorum.jax.MultiSteps` accumulates gradients for an optax transformation, without making them dense."""
 
 import numpy as np
 import pytest
@@ -21,7 +21,7 @@ def parameters(dtype=jnp.float32):
 
 
 def gradients(params, ids, factor=1.0):
-    """Return gradients of the squares of the rows of those ids, and of the bias."""
+    """Return the gradients of the sum of squares of the given rows and the bias."""
     rows = 2 * params["table"][ids] * factor
     return {"table": gqj.as_bcoo(ids, rows, 10), "bias": 2 * params["bias"] * factor}
 
@@ -45,7 +45,7 @@ def train(tx, batches, jit=False, params=None, factors=None):
 
 
 def train_dense(inner, groups, params=None):
-    """The same with optax on dense gradients: each group of batches is a step."""
+    """Train with plain optax on dense gradients, with one step for each group of batches."""
     params = parameters() if params is None else params
     state = inner.init(params)
     for group in groups:
@@ -64,14 +64,14 @@ def assert_close(got, want):
 
 @modes
 @pytest.mark.parametrize("inner", [optax.sgd(0.1), optax.chain(optax.clip_by_global_norm(0.5), optax.sgd(0.1))])
-def test_merged_gradients_are_those_of_one_batch(inner, jit):
+def test_accumulated_steps_match_optax_on_the_mean_gradient(inner, jit):
     params, state = train(gqj.MultiSteps(inner, 2, size=6), BATCHES, jit)
     assert_close(params, train_dense(inner, [BATCHES[:2], BATCHES[2:]]))
     assert (int(state.mini_step), int(state.gradient_step), int(state.num_skipped)) == (0, 2, 0)
 
 
 @modes
-def test_in_between_nothing_changes(jit):
+def test_parameters_and_inner_state_do_not_change_during_accumulation(jit):
     params, state = train(gqj.MultiSteps(optax.adam(0.1), 4, size=6), BATCHES[:3], jit)
     assert_close(params, parameters())
     assert int(state.mini_step) == 3
@@ -83,8 +83,8 @@ def test_in_between_nothing_changes(jit):
     "inner", [optax.adam(0.1), optax.sgd(0.1, momentum=0.9), optax.adagrad(0.1), optax.adamw(0.1, weight_decay=0.1)],
     ids=["adam", "momentum", "adagrad", "adamw"],
 )  # fmt: skip
-def test_what_is_done_to_each_row_is_done_to_the_touched_rows_only(inner, jit):
-    batches = [[7, 1, 7], [7, 1, 1]]  # the same rows in each step: as if the table had only these
+def test_row_wise_optimizer_updates_only_the_touched_rows(inner, jit):
+    batches = [[7, 1, 7], [7, 1, 1]]  # Every step touches the same rows, so dense optax matches on those rows.
     params, _ = train(gqj.MultiSteps(inner, 1, size=4), batches, jit)
     want = train_dense(inner, [[each] for each in batches])
     touched = np.array([1, 7])
@@ -95,14 +95,14 @@ def test_what_is_done_to_each_row_is_done_to_the_touched_rows_only(inner, jit):
 
 
 @modes
-def test_a_gradient_that_is_not_finite_is_skipped_and_counted(jit):
+def test_nonfinite_gradient_is_skipped_and_counted(jit):
     tx = gqj.MultiSteps(optax.sgd(0.1), 2, size=6)
     params, state = train(tx, [BATCHES[0], BATCHES[1], BATCHES[1]], jit, factors=[1.0, float("nan"), 1.0])
     assert_close(params, train_dense(optax.sgd(0.1), [BATCHES[:2]]))
     assert (int(state.gradient_step), int(state.num_skipped)) == (1, 1)
 
 
-def test_what_is_left_is_divided_by_its_own_count():
+def test_flush_averages_over_the_gradients_accumulated_so_far():
     tx = gqj.MultiSteps(optax.sgd(0.1), 4)
     params, state = train(tx, BATCHES[:2])
     updates, state = tx.flush(state, params)
@@ -113,7 +113,7 @@ def test_what_is_left_is_divided_by_its_own_count():
 
 
 @pytest.mark.parametrize("then", ["flush", "update"])
-def test_a_jitted_update_that_still_runs_is_waited_for(then):
+def test_eager_call_waits_for_a_running_jitted_update(then):
     tx = gqj.MultiSteps(optax.sgd(1.0), 3, size=4)
     params = {"table": jnp.zeros((10, 1))}
     update = jax.jit(lambda state, ids, x: tx.update({"table": gqj.as_bcoo(ids, x + jnp.ones((1, 1)), 10)}, state))
@@ -135,7 +135,7 @@ def test_a_jitted_update_that_still_runs_is_waited_for(then):
 
 
 @modes
-def test_bfloat16_and_a_tree_of_one_leaf(jit):
+def test_single_bfloat16_array_works_as_the_parameters(jit):
     table = jnp.ones((10, 2), jnp.bfloat16)
     tx = gqj.MultiSteps(optax.sgd(0.5), 1, size=3)
 
@@ -149,7 +149,7 @@ def test_bfloat16_and_a_tree_of_one_leaf(jit):
 
 
 @modes
-def test_tables_of_numpy_are_taken(jit):
+def test_numpy_parameters_and_state_are_accepted(jit):
     params = jax.tree.map(np.asarray, parameters())
     tx = gqj.MultiSteps(optax.adam(0.1), 1, size=3)
     grads = gradients(parameters(), jnp.array(BATCHES[0]))
@@ -160,7 +160,7 @@ def test_tables_of_numpy_are_taken(jit):
     assert int(state.gradient_step) == 1
 
 
-def test_two_states_share_nothing():
+def test_two_states_accumulate_independently():
     tx = gqj.MultiSteps(optax.sgd(0.1), 2)
     params = parameters()
     one, two = tx.init(params), tx.init(params)
@@ -185,7 +185,7 @@ def test_the_state_may_be_donated():
     assert (int(state.mini_step), int(state.gradient_step), int(state.num_skipped)) == (1, 1, 0)
 
 
-def test_optax_takes_it_as_a_transformation():
+def test_multi_steps_works_inside_optax_chain():
     chained = optax.chain(gqj.MultiSteps(optax.identity(), 2))
     params = parameters()
     state = chained.init(params)
@@ -194,7 +194,7 @@ def test_optax_takes_it_as_a_transformation():
     np.testing.assert_allclose(updates["bias"], 2 * params["bias"])
 
 
-def test_more_rows_than_size_are_an_error_and_nothing_is_lost():
+def test_update_raises_and_keeps_the_gradients_if_size_is_too_small():
     tx = gqj.MultiSteps(optax.sgd(0.1), 2, size=2)
     params = parameters()
     state = tx.init(params)
@@ -206,7 +206,7 @@ def test_more_rows_than_size_are_an_error_and_nothing_is_lost():
     np.testing.assert_array_equal(updates["table"].indices.ravel(), [1, 2, 3, 4])
 
 
-def test_a_merge_that_fails_loses_nothing():
+def test_failed_merge_keeps_the_gradients():
     tx = gqj.MultiSteps(optax.sgd(0.1), 1)
     params = parameters()
     state = tx.init(params)
@@ -217,7 +217,7 @@ def test_a_merge_that_fails_loses_nothing():
 
 
 @pytest.mark.parametrize("again", ["flush", "update"])
-def test_an_inner_transformation_that_fails_loses_nothing(again):
+def test_failed_inner_transformation_keeps_the_gradients(again):
     fails = []
 
     def step(grads, state, params=None):
@@ -240,7 +240,7 @@ def test_an_inner_transformation_that_fails_loses_nothing(again):
     assert (int(state.mini_step), int(state.gradient_step)) == (int(again == "update"), 1)
 
 
-def test_gradients_that_do_not_fit_are_rejected_and_nothing_changes():
+def test_mismatched_gradients_are_rejected_and_change_nothing():
     tx = gqj.MultiSteps(optax.sgd(0.1), 2)
     params = parameters()
     state = tx.init(params)
@@ -269,7 +269,7 @@ def test_gradients_that_do_not_fit_are_rejected_and_nothing_changes():
         jax.jit(lambda s: gqj.MultiSteps(optax.sgd(0.1), 2).update(grads, s, params)[0])(tx.init(params))
 
 
-def test_an_inner_state_that_is_no_table_of_rows_is_rejected():
+def test_inner_state_without_one_row_per_table_row_is_rejected():
     crossed = optax.GradientTransformation(
         lambda params: jax.tree.map(lambda p: jnp.zeros(p.shape[::-1]), params), lambda g, s, p=None: (g, s)
     )
@@ -280,7 +280,7 @@ def test_an_inner_state_that_is_no_table_of_rows_is_rejected():
 
 
 @pytest.mark.parametrize("num_rows", [1, 5])
-def test_two_embeddings_have_a_state_each(num_rows):
+def test_two_embeddings_have_separate_optimizer_states(num_rows):
     params = {"one": jnp.ones((5, 1)), "two": jnp.ones((num_rows, 1))}
     grads = {name: gqj.as_bcoo(jnp.array([0]), jnp.ones((1, 1)), len(table)) for name, table in params.items()}
     tx = gqj.MultiSteps(optax.sgd(0.5, momentum=0.5), 1)
@@ -310,6 +310,6 @@ def test_adafactor_is_rejected_if_its_state_is_factored(factored, jit):
      (1, {"size": 1.5}), (1, {"on_nonfinite": "ignore"})],
     ids=str,
 )  # fmt: skip
-def test_odd_arguments_are_rejected(steps, options):
+def test_invalid_arguments_are_rejected(steps, options):
     with pytest.raises(gq.InvalidArgumentError):
         gqj.MultiSteps(optax.sgd(0.1), steps, **options)

@@ -1,4 +1,4 @@
-"""What decides on the form of gradients in `gradquorum.jax.MultiSteps`, ids outside of a table, and when JAX traces."""
+"""The gradient layout of `gradquorum.jax.MultiSteps`, out-of-range ids, and the detection of tracing."""
 
 import numpy as np
 import pytest
@@ -22,7 +22,7 @@ def rows(ids, dtype=np.float32):
 
 @modes
 @pytest.mark.parametrize("bad", [rows([10, 11]), rows([-1, 2])], ids=["above", "below"])
-def test_a_rejected_first_gradient_decides_on_no_form(jit, bad):
+def test_rejected_first_gradient_does_not_determine_the_layout(jit, bad):
     tx = gqj.MultiSteps(optax.sgd(1.0), 2, size=4)
     state = tx.init(PARAMS)
     update = jax.jit(tx.update) if jit else tx.update
@@ -37,7 +37,7 @@ def test_a_rejected_first_gradient_decides_on_no_form(jit, bad):
         update({"table": jnp.ones((10, 1))}, state, PARAMS)
 
 
-def test_a_program_that_was_traced_before_another_form_was_held_is_rejected_when_it_runs():
+def test_update_compiled_for_another_layout_raises_at_run_time():
     tx = gqj.MultiSteps(optax.sgd(1.0), 2, size=4)
     state = tx.init(PARAMS)
     sparse = jax.jit(tx.update).lower(rows([1]), state, PARAMS).compile()
@@ -50,7 +50,7 @@ def test_a_program_that_was_traced_before_another_form_was_held_is_rejected_when
 
 
 @modes
-def test_updates_of_ids_outside_of_the_table_are_left_out(jit):
+def test_apply_updates_ignores_out_of_range_ids(jit):
     apply = jax.jit(gqj.apply_updates) if jit else gqj.apply_updates
     for num_rows, dtype, low in ((3, jnp.int32, -1), (3, jnp.int8, -1), (3, jnp.uint8, 3), (200, jnp.int8, -1)):
         ids = jnp.array([low, 2, 127, 1], dtype)
@@ -61,12 +61,12 @@ def test_updates_of_ids_outside_of_the_table_are_left_out(jit):
         np.testing.assert_array_equal(apply(jnp.zeros((num_rows, 1)), update).ravel(), want)
 
 
-def test_whether_jax_traces_is_told_without_an_array(monkeypatch):
+def test_is_tracing_detects_tracing_without_allocating_an_array(monkeypatch):
     assert not tracing.is_tracing()
     seen = []
     jax.jit(lambda x: seen.append(tracing.is_tracing()) or x)(1.0)
     jax.vmap(lambda x: seen.append(tracing.is_tracing(x)) or x)(jnp.ones(2))
     jax.grad(lambda x: seen.append(tracing.is_tracing(x)) or x)(1.0)
     assert seen == [True] * 3
-    monkeypatch.setattr(tracing.jnp, "zeros", None)  # called, it would be an error
+    monkeypatch.setattr(tracing.jnp, "zeros", None)  # Any call to `zeros` now raises.
     assert not tracing.is_tracing({"a": np.ones(2)})

@@ -1,4 +1,4 @@
-"""`MultiSteps` gives touched rows optax's own step, also where that depends on a table's size or on all its rows."""
+"""`MultiSteps` matches optax on the touched rows, even if the update depends on a table's size or on all its rows."""
 
 import numpy as np
 import pytest
@@ -70,7 +70,7 @@ def assert_steps_like_optax(inner, size, ids=IDS):
 
 @pytest.mark.parametrize("size", [pytest.param(None, marks=pytest.mark.soak), 5], ids=["eager", "jit"])
 @pytest.mark.parametrize("inner", WHOLE)
-def test_a_transformation_that_needs_whole_tables_gets_them_and_says_so(inner, size, caplog):
+def test_whole_table_transformation_matches_optax_and_logs_once(inner, size, caplog):
     assert_steps_like_optax(WHOLE[inner](), size)
     assert caplog.text.count("depends on the size of a table or on its untouched rows") == 1
 
@@ -79,12 +79,12 @@ def test_a_transformation_that_needs_whole_tables_gets_them_and_says_so(inner, s
     ("size", "ids"), [(1, IDS[:1]), pytest.param(None, IDS, marks=pytest.mark.soak)], ids=["jit", "eager"]
 )
 @pytest.mark.parametrize("inner", ROW_WISE)
-def test_a_row_wise_transformation_gets_only_rows(inner, size, ids, caplog):
+def test_row_wise_transformation_matches_optax_and_logs_nothing(inner, size, ids, caplog):
     assert_steps_like_optax(ROW_WISE[inner](), size, ids)
     assert not caplog.text
 
 
-def test_labels_by_size_hold_outside_of_jit():
+def test_labels_by_size_match_optax_without_jit():
     assert_steps_like_optax(WHOLE["labels by size"](), None, IDS[:1])
 
 
@@ -96,7 +96,7 @@ def test_a_state_may_continue_with_another_transformation():
         assert updates.data.item() == want
 
 
-def test_padding_beyond_the_size_of_the_table_moves_it_to_no_other_group():
+def test_padding_beyond_the_table_size_does_not_change_its_label():
     assert_steps_like_optax(by_size(lambda leaf: len(leaf) > 110), 128)
 
 

@@ -1,4 +1,4 @@
-"""The facade in each of its modes, driven as TensorFlow's own class is in `tests.parity.replay`."""
+"""Adapters that let `tests.parity.replay` drive our TensorFlow classes (the *facade*) in each execution mode."""
 
 import functools
 import types
@@ -11,7 +11,7 @@ from tests.parity.replay import TensorFlowAdapter, TensorFlowGraphs
 
 
 def entry_of(program, result):
-    """Return a take's result in plain data."""
+    """Convert the result of `take_grad` to plain data."""
     arrays = [np.asarray(array) for array in (result if program.kind == "sparse" else [result])]
     if program.kind == "dense":
         return {"values": to_plain(arrays[0])}
@@ -19,7 +19,7 @@ def entry_of(program, result):
 
 
 def arguments_of(program, step):
-    """Return the arguments of an apply without its step."""
+    """Return the arguments for `apply_grad`, except for `local_step`."""
     values = from_plain(program.dtype, step["values"])
     if program.kind == "dense":
         return [values]
@@ -34,7 +34,7 @@ def classes_on(gqtf, target):
 
 
 class _Facade:
-    """What all modes share: no receipts, so a gradient was accepted if it has been counted."""
+    """The base of all adapters. The facade returns no receipts, so a gradient was accepted if the count increased."""
 
     _before = 0
 
@@ -90,12 +90,12 @@ class EagerFacade(_Facade):
             return self.acc.apply_grad(*arguments, local_step=local_step)
         except self._errors:
             raise
-        except ValueError as error:  # of the static shape, which is TensorFlow's eager way to say it
+        except ValueError as error:  # In eager mode, TensorFlow raises this for a static shape mismatch.
             try:
                 self._static.apply_grad(*arguments, local_step=step["local_step"])
             except ValueError as theirs:
                 assert str(error) == str(theirs)
-                words = _words_of(lambda: self.acc.accumulator_ref.apply_grad(*arguments, local_step=local_step))
+                words = _error_message(lambda: self.acc.accumulator_ref.apply_grad(*arguments, local_step=local_step))
                 raise self._errors(None, None, words) from error
             raise
 
@@ -106,7 +106,7 @@ class EagerFacade(_Facade):
         self.acc.set_global_step(step["step"])
 
 
-def _words_of(call):
+def _error_message(call):
     try:
         call()
     except gq.InvalidArgumentError as error:
@@ -115,7 +115,7 @@ def _words_of(call):
 
 
 class FunctionFacade(EagerFacade):
-    """Each operation in a `tf.function` that knows no shape when it is traced."""
+    """Runs each operation in a `tf.function` that is traced with unknown shapes."""
 
     def __init__(self, tf, gqtf, program, target=None):
         super().__init__(tf, gqtf, program, target)
@@ -151,7 +151,7 @@ class FunctionFacade(EagerFacade):
 
 
 class FacadeGraphs(TensorFlowGraphs):
-    """One graph of the facade for each configuration."""
+    """Builds one graph with our classes for each configuration."""
 
     def __init__(self, tf, gqtf):
         super().__init__(tf, gqtf)
@@ -162,7 +162,7 @@ class FacadeGraphs(TensorFlowGraphs):
 
 
 class ServerGraphs(FacadeGraphs):
-    """A graph for each program: what is on a server does not begin anew with a session."""
+    """Builds a new graph for each program, because a new session does not reset an accumulator on a server."""
 
     def __init__(self, tf, gqtf, target):
         super().__init__(tf, classes_on(gqtf, target))
@@ -173,7 +173,7 @@ class ServerGraphs(FacadeGraphs):
 
 
 class GraphFacade(_Facade):
-    """The facade in a session. It cannot be asked for its step."""
+    """Runs the facade in a session, where its global step cannot be queried."""
 
     def __init__(self, tf, program, driver: TensorFlowAdapter):
         self._program = program

@@ -1,4 +1,4 @@
-"""TensorFlow and the facade, where TensorFlow is installed."""
+"""Fixtures for TensorFlow and `gradquorum.tensorflow`. They skip the test if TensorFlow is not installed."""
 
 import contextlib
 import warnings
@@ -9,8 +9,8 @@ from tests.parity.conftest import graphs, live  # noqa: F401 - fixtures
 
 
 @pytest.fixture(scope="session")
-def tf(graphs):  # noqa: F811 - the fixture, which loads TensorFlow as quietly as can be
-    """TensorFlow; the test is skipped where it is not installed."""
+def tf(graphs):  # noqa: F811 - `graphs` is the fixture that imports TensorFlow with its logging silenced
+    """Return the `tensorflow` module, or skip the test if it is not installed."""
     return pytest.importorskip("tensorflow", reason="TensorFlow is not installed")
 
 
@@ -25,7 +25,7 @@ def gqtf(tf):
 
 @pytest.fixture
 def in_graph(tf):
-    """Open a graph of TensorFlow 1 and, when it is built, a session on it."""
+    """Return an object whose `build` enters a TensorFlow 1 graph, and whose `session` opens a session on it."""
     v1 = tf.compat.v1
 
     class InGraph:
@@ -37,7 +37,7 @@ def in_graph(tf):
 
         @contextlib.contextmanager
         def session(self):
-            # A wait that nothing ends is an error, not a hang.
+            # The timeout turns a hang into an error.
             with v1.Session(graph=self.graph, config=v1.ConfigProto(operation_timeout_in_ms=20_000)) as session:
                 yield session
 

@@ -1,8 +1,8 @@
-"""How large a step TensorFlow's accumulator makes on raw ids: `python -m tests.tensorflow.learning_rate`.
+"""Measures the size of an update for unsorted, repeated ids: `python -m tests.tensorflow.learning_rate`.
 
-Four workers offer gradients of ones on Zipf-distributed ids as a batch has them, unsorted and repeated. What a take
-returns is added to a table, as an optimizer does, and summed. The true mean of four gradients has a fourth of the sum
-of all their rows.
+Four workers apply gradients of ones, with Zipf-distributed ids as in a real batch. The script sums all values that
+`take_grad` returns, which is the total that an optimizer would add to the table. For the true mean of four gradients,
+this total is a quarter of the sum of all their rows.
 """
 
 import os
@@ -13,7 +13,7 @@ WORKERS, ROWS = 4, 1_000_000
 
 
 def sums(classes, batches, reduction):
-    """Return the sum of a take by the accumulator, as TensorFlow's graphs and sessions do it."""
+    """Apply the batches in a graph and a session, and return the sum of the values from `take_grad`."""
     import tensorflow as tf
 
     v1 = tf.compat.v1
@@ -27,7 +27,7 @@ def sums(classes, batches, reduction):
 
 
 def measure(classes, exponent, size, reduction, seed=0):
-    """Return how many times the true mean the result is."""
+    """Return the ratio of the accumulator's result to the true mean."""
     rng = np.random.default_rng(seed)
     batches = [np.minimum(rng.zipf(exponent, size), ROWS) - 1 for _ in range(WORKERS)]
     return sums(classes, batches, reduction) / (sum(map(len, batches)) / WORKERS)

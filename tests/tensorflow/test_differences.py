@@ -1,6 +1,7 @@
-"""What differs from TensorFlow's class on purpose, side by side, as the manual and the docstrings list it.
+"""Intentional differences from TensorFlow's classes, as listed in the manual and the docstrings.
 
-Differences of the accumulators themselves are in `tests/parity/test_live_tensorflow.py`, by session, too.
+Each test runs both implementations. `tests/parity/test_live_tensorflow.py` covers the differences of the core
+accumulators.
 """
 
 import re
@@ -21,8 +22,8 @@ pytestmark = [
 
 
 @pytest.fixture(params=["eager", "graph"])
-def offer_and_take(request, tf):
-    """Return what offers gradients `(ids, values, options)` to a class and takes them: rows, or the error."""
+def apply_and_take(request, tf):
+    """Return a function that applies gradients `(ids, values, options)`, and returns the taken rows or the error."""
     v1 = tf.compat.v1
 
     def run_in_graph(classes, gradients, num_required, kind, arguments):
@@ -40,7 +41,7 @@ def offer_and_take(request, tf):
     def run(classes, gradients, num_required=1, kind="SparseConditionalAccumulator", **arguments):
         arguments = {"dtype": tf.float32, **arguments}
         gradients = [gradient if isinstance(gradient[-1], dict) else (*gradient, {}) for gradient in gradients]
-        if request.param == "graph" or classes is v1:  # TensorFlow's own has no eager mode
+        if request.param == "graph" or classes is v1:  # TensorFlow's sparse class has no eager mode.
             result = run_in_graph(classes, gradients, num_required, kind, arguments)
         else:
             acc = getattr(classes, kind)(**arguments)
@@ -57,61 +58,61 @@ def offer_and_take(request, tf):
     return run
 
 
-def test_repeated_ids(tf, gqtf, offer_and_take):
+def test_repeated_ids_are_summed_unlike_in_tensorflow(tf, gqtf, apply_and_take):
     gradients = [([1, 1], [[1.0], [3.0]])]
-    assert offer_and_take(tf.compat.v1, gradients) == [(1, 1.0), (1, 3.0)]
-    assert offer_and_take(gqtf, gradients) == [(1, 4.0)]
+    assert apply_and_take(tf.compat.v1, gradients) == [(1, 1.0), (1, 3.0)]
+    assert apply_and_take(gqtf, gradients) == [(1, 4.0)]
 
 
-def test_unsorted_ids(tf, gqtf, offer_and_take):
+def test_unsorted_ids_are_merged_correctly_unlike_in_tensorflow(tf, gqtf, apply_and_take):
     gradients = [([3, 1], [[30.0], [10.0]]), ([1, 3], [[1.0], [3.0]])]
-    assert offer_and_take(tf.compat.v1, gradients, 2) == [(1, 1.0), (3, 16.5), (1, 10.0)]
-    assert offer_and_take(gqtf, gradients, 2) == [(1, 5.5), (3, 16.5)]
+    assert apply_and_take(tf.compat.v1, gradients, 2) == [(1, 1.0), (3, 16.5), (1, 10.0)]
+    assert apply_and_take(gqtf, gradients, 2) == [(1, 5.5), (3, 16.5)]
 
 
-def test_negative_ids(tf, gqtf, offer_and_take):
+def test_negative_ids_are_rejected_unlike_in_tensorflow(tf, gqtf, apply_and_take):
     gradients = [([-1], [[1.0]])]
-    assert offer_and_take(tf.compat.v1, gradients) == [(-1, 1.0)]
-    assert "index of slice 0 is negative" in str(offer_and_take(gqtf, gradients))
+    assert apply_and_take(tf.compat.v1, gradients) == [(-1, 1.0)]
+    assert "index of slice 0 is negative" in str(apply_and_take(gqtf, gradients))
 
 
-def test_stale_gradient_with_a_fault(tf, gqtf, offer_and_take):
+def test_invalid_stale_gradient_is_rejected_unlike_in_tensorflow(tf, gqtf, apply_and_take):
     gradients = [([1], [[1.0]]), ([77], [[1.0]], {"local_step": -1})]
-    assert offer_and_take(tf.compat.v1, gradients, shape=[5, 1]) == [(1, 1.0)]
-    assert "exceeded limits of shape" in str(offer_and_take(gqtf, gradients, shape=[5, 1]))
+    assert apply_and_take(tf.compat.v1, gradients, shape=[5, 1]) == [(1, 1.0)]
+    assert "exceeded limits of shape" in str(apply_and_take(gqtf, gradients, shape=[5, 1]))
 
 
-def test_grad_shape_that_contradicts_the_values_where_none_is_declared(tf, gqtf, offer_and_take):
+def test_grad_shape_is_validated_even_without_a_declared_shape(tf, gqtf, apply_and_take):
     gradients = [([1], [[1.0]], {"grad_shape": [5, 3]})]
-    assert offer_and_take(tf.compat.v1, gradients) == [(1, 1.0)]
-    assert "expected values dim 1 to be 3, got 1" in str(offer_and_take(gqtf, gradients))
+    assert apply_and_take(tf.compat.v1, gradients) == [(1, 1.0)]
+    assert "expected values dim 1 to be 3, got 1" in str(apply_and_take(gqtf, gradients))
 
 
-def test_unknown_dims_in_grad_shape(tf, gqtf, offer_and_take):
+def test_unknown_dims_in_grad_shape_are_accepted_unlike_in_tensorflow(tf, gqtf, apply_and_take):
     gradients = [([1], [[1.0]], {"grad_shape": [-1, 1]})]
-    theirs = offer_and_take(tf.compat.v1, gradients, shape=[5, 1])
+    theirs = apply_and_take(tf.compat.v1, gradients, shape=[5, 1])
     assert "expected shape dim 0 to be 5, got -1" in str(theirs)
-    assert offer_and_take(gqtf, gradients, shape=[5, 1]) == [(1, 1.0)]
+    assert apply_and_take(gqtf, gradients, shape=[5, 1]) == [(1, 1.0)]
 
 
-def test_subnormals(tf, gqtf, offer_and_take):
+def test_subnormals_are_kept_unlike_in_tensorflow(tf, gqtf, apply_and_take):
     small = float(np.finfo(np.float32).smallest_normal)
     gradients = [([1], [[small]]), ([1], [[-small / 2]])]
-    assert offer_and_take(tf.compat.v1, gradients, 2) == [(1, 0.0)]
-    assert offer_and_take(gqtf, gradients, 2) == [(1, small / 4)]
+    assert apply_and_take(tf.compat.v1, gradients, 2) == [(1, 0.0)]
+    assert apply_and_take(gqtf, gradients, 2) == [(1, small / 4)]
 
 
-def test_half_precision_sums(tf, gqtf, offer_and_take):
+def test_float16_sums_do_not_overflow_unlike_in_tensorflow(tf, gqtf, apply_and_take):
     gradients = [([1], np.float16([[40000]]))] * 2
-    assert offer_and_take(tf.compat.v1, gradients, 2, dtype=tf.float16) == [(1, np.inf)]
-    assert offer_and_take(gqtf, gradients, 2, dtype=tf.float16) == [(1, 40000.0)]
+    assert apply_and_take(tf.compat.v1, gradients, 2, dtype=tf.float16) == [(1, np.inf)]
+    assert apply_and_take(gqtf, gradients, 2, dtype=tf.float16) == [(1, 40000.0)]
 
 
-def test_float_ids(tf, gqtf, offer_and_take):
-    assert offer_and_take(tf.compat.v1, [([3.7], [[1.0]])]) == [(3, 1.0)]
+def test_float_ids_are_rejected_unlike_in_tensorflow(tf, gqtf, apply_and_take):
+    assert apply_and_take(tf.compat.v1, [([3.7], [[1.0]])]) == [(3, 1.0)]
     try:
-        refused = offer_and_take(gqtf, [([3.7], [[1.0]])])
-    except TypeError as error:  # in a graph, when it is built
+        refused = apply_and_take(gqtf, [([3.7], [[1.0]])])
+    except TypeError as error:  # A graph raises this at build time.
         refused = error
     assert "expected integers, got float" in str(refused)
 
@@ -121,22 +122,22 @@ def test_float_ids(tf, gqtf, offer_and_take):
     [(["1"], {}), ([1], {"local_step": "0"}), ([1], {"grad_shape": ["5", "1"]})],
     ids=["ids", "local_step", "grad_shape"],
 )
-def test_strings_for_integers(tf, gqtf, offer_and_take, ids, options):
+def test_strings_in_integer_arguments_are_rejected_with_a_clear_error(tf, gqtf, apply_and_take, ids, options):
     gradients = [(ids, [[1.0]], options)]
     with pytest.raises(tf.errors.UnimplementedError, match="Cast string to int64 is not supported"):
-        offer_and_take(tf.compat.v1, gradients)
+        apply_and_take(tf.compat.v1, gradients)
     try:
-        refused = offer_and_take(gqtf, gradients)
-    except TypeError as error:  # in a graph, when it is built
+        refused = apply_and_take(gqtf, gradients)
+    except TypeError as error:  # A graph raises this at build time.
         refused = error
     assert re.search("expected (an integer|integers), got", str(refused))
 
 
 @pytest.mark.parametrize("grad_shape", [5, [[5, 1]]])
-def test_grad_shape_that_is_no_vector(tf, gqtf, offer_and_take, grad_shape):
+def test_non_vector_grad_shape_is_rejected_unlike_in_tensorflow(tf, gqtf, apply_and_take, grad_shape):
     gradients = [([1], [[1.0]], {"grad_shape": grad_shape})]
-    assert offer_and_take(tf.compat.v1, gradients) == [(1, 1.0)]
-    assert re.search(r"grad_shape(\[0\] must be scalar|: expected a vector)", str(offer_and_take(gqtf, gradients)))
+    assert apply_and_take(tf.compat.v1, gradients) == [(1, 1.0)]
+    assert re.search(r"grad_shape(\[0\] must be scalar|: expected a vector)", str(apply_and_take(gqtf, gradients)))
 
 
 @pytest.mark.parametrize(
@@ -146,20 +147,22 @@ def test_grad_shape_that_is_no_vector(tf, gqtf, offer_and_take, grad_shape):
         ({"reduction_type": "MAX"}, ValueError, "Attr 'reduction_type' of", r"expected one of \('MEAN'"),
     ],
 )
-def test_message_for_a_dtype_or_reduction_type_that_is_invalid(tf, gqtf, offer_and_take, arguments, kind, theirs, ours):
+def test_error_for_an_invalid_dtype_or_reduction_type_lists_the_valid_ones(
+    tf, gqtf, apply_and_take, arguments, kind, theirs, ours
+):
     with pytest.raises(kind, match=theirs):
-        offer_and_take(tf.compat.v1, [([1], [[1.0]])], **arguments)
+        apply_and_take(tf.compat.v1, [([1], [[1.0]])], **arguments)
     with pytest.raises((kind, tf.errors.InvalidArgumentError), match=ours):
-        offer_and_take(gqtf, [([1], [[1.0]])], **arguments)
+        apply_and_take(gqtf, [([1], [[1.0]])], **arguments)
 
 
-def test_eager_mode(tf, gqtf):
+def test_sparse_accumulator_supports_eager_mode_unlike_tensorflows(tf, gqtf):
     with pytest.raises(RuntimeError, match="does not support eager execution"):
         tf.compat.v1.SparseConditionalAccumulator(tf.float32)
     assert int(gqtf.SparseConditionalAccumulator(tf.float32).num_accumulated()) == 0
 
 
-def test_default_local_step_that_would_hang_is_warned_about(tf, gqtf):
+def test_stale_default_local_step_warns_unlike_in_tensorflow(tf, gqtf):
     acc = gqtf.SparseConditionalAccumulator(tf.float32)
     acc.apply_grad([1], [[1.0]])
     acc.take_grad(1)
@@ -173,16 +176,16 @@ def test_default_local_step_that_would_hang_is_warned_about(tf, gqtf):
         apply, take, count = theirs.apply_grad([1], [[1.0]]), theirs.take_grad(1), theirs.num_accumulated()
         session.run(apply)
         session.run(take)
-        session.run(apply)  # dropped without a word
+        session.run(apply)  # TensorFlow drops this gradient silently.
         assert session.run(count) == 0
 
 
-def test_name_in_eager_mode(tf, gqtf):
+def test_name_is_kept_in_eager_mode_unlike_in_tensorflow(tf, gqtf):
     assert tf.compat.v1.ConditionalAccumulator(tf.float32, name="scope/Q").name == ""
     assert gqtf.ConditionalAccumulator(tf.float32, name="scope/Q").name == "Q"
 
 
-def test_shared_name_with_another_spec(tf, gqtf):
+def test_shared_name_with_another_spec_is_rejected_unlike_in_tensorflow(tf, gqtf):
     keep = gqtf.SparseConditionalAccumulator(tf.float32, [5, 1], shared_name="test-difference")
     with pytest.raises(tf.errors.InvalidArgumentError, match=r"float32.*float64"):
         gqtf.SparseConditionalAccumulator(tf.float64, [5, 1], shared_name="test-difference")
@@ -193,28 +196,28 @@ def test_shared_name_with_another_spec(tf, gqtf):
         one = v1.SparseConditionalAccumulator(tf.float32, [5, 1], shared_name="q")
         two = v1.SparseConditionalAccumulator(tf.float64, [7, 1], shared_name="q")
         session.run(one.apply_grad([1], [[1.0]]))
-        assert session.run(two.num_accumulated()) == 1  # attached, whatever it is
+        assert session.run(two.num_accumulated()) == 1  # TensorFlow shares the accumulator despite the mismatch.
 
 
-def test_empty_gradient_of_any_row_shape(tf, gqtf, offer_and_take):
+def test_flat_empty_gradient_is_accepted_unlike_in_tensorflow(tf, gqtf, apply_and_take):
     gradients = [([1], [[1.0]]), (np.zeros(0, np.int64), np.zeros(0, np.float32))]
-    theirs = offer_and_take(tf.compat.v1, gradients, 2, shape=[5, 1])
+    theirs = apply_and_take(tf.compat.v1, gradients, 2, shape=[5, 1])
     assert "expected values rank 2, got 1" in str(theirs)
-    assert offer_and_take(gqtf, gradients, 2, shape=[5, 1]) == [(1, 1.0)]
+    assert apply_and_take(gqtf, gradients, 2, shape=[5, 1]) == [(1, 1.0)]
 
 
-def test_dense_shape_of_no_dims_is_no_constraint_in_eager_mode_only(tf, gqtf, offer_and_take, request):
+def test_empty_dense_shape_means_unconstrained_only_in_eager_mode(tf, gqtf, apply_and_take, request):
     options = {"kind": "ConditionalAccumulator", "shape": []}
     with pytest.raises(ValueError, match="incompatible"):
-        offer_and_take(tf.compat.v1, [([1.0, 2.0],)], **options)
+        apply_and_take(tf.compat.v1, [([1.0, 2.0],)], **options)
     if "[eager]" in request.node.name:
-        assert offer_and_take(gqtf, [([1.0, 2.0],)], **options).numpy().tolist() == [1.0, 2.0]
+        assert apply_and_take(gqtf, [([1.0, 2.0],)], **options).numpy().tolist() == [1.0, 2.0]
     else:
         with pytest.raises(ValueError, match="incompatible"):
-            offer_and_take(gqtf, [([1.0, 2.0],)], **options)
+            apply_and_take(gqtf, [([1.0, 2.0],)], **options)
 
 
-def test_values_of_another_dtype_end_tensorflows_process(tf, gqtf):
+def test_wrong_value_dtype_raises_where_tensorflow_crashes(tf, gqtf):
     script = textwrap.dedent(
         """
         import numpy as np, tensorflow as tf
@@ -236,29 +239,29 @@ def test_values_of_another_dtype_end_tensorflows_process(tf, gqtf):
 
 
 @pytest.mark.parametrize("name", ["bfloat16", "complex64", "complex128"])
-def test_dtypes_for_which_tensorflow_has_no_kernel(tf, gqtf, offer_and_take, name):
+def test_bfloat16_and_complex_are_supported_unlike_in_tensorflow(tf, gqtf, apply_and_take, name):
     gradients = [([1], tf.constant([[2]], tf.as_dtype(name)).numpy())]
-    assert "No OpKernel was registered" in str(offer_and_take(tf.compat.v1, gradients, dtype=name))
-    ((row, value),) = offer_and_take(gqtf, gradients, dtype=name)
+    assert "No OpKernel was registered" in str(apply_and_take(tf.compat.v1, gradients, dtype=name))
+    ((row, value),) = apply_and_take(gqtf, gradients, dtype=name)
     assert (row, complex(value)) == (1, 2)
 
 
-def test_integers_with_sum(tf, gqtf, offer_and_take):
+def test_integer_sums_are_supported_unlike_in_tensorflow(tf, gqtf, apply_and_take):
     gradients = [([1], np.int64([[2]]))] * 2
     options = {"dtype": tf.int64, "reduction_type": "SUM", "num_required": 2}
-    assert "No OpKernel was registered" in str(offer_and_take(tf.compat.v1, gradients, **options))
-    assert offer_and_take(gqtf, gradients, **options) == [(1, 4)]
+    assert "No OpKernel was registered" in str(apply_and_take(tf.compat.v1, gradients, **options))
+    assert apply_and_take(gqtf, gradients, **options) == [(1, 4)]
 
 
-def test_mean_by_count(tf, gqtf, offer_and_take):
+def test_mean_by_count_is_supported_unlike_in_tensorflow(tf, gqtf, apply_and_take):
     gradients = [([1], [[2.0]]), ([2], [[2.0]])]
     options = {"num_required": 2, "reduction_type": "MEAN_BY_COUNT"}
     with pytest.raises(ValueError, match="MEAN_BY_COUNT"):
-        offer_and_take(tf.compat.v1, gradients, **options)
-    assert offer_and_take(gqtf, gradients, **options) == [(1, 1.0), (2, 1.0)]
+        apply_and_take(tf.compat.v1, gradients, **options)
+    assert apply_and_take(gqtf, gradients, **options) == [(1, 1.0), (2, 1.0)]
 
 
-def test_local_step_of_one_entry(tf, gqtf, in_graph):
+def test_gradient_with_a_vector_local_step_is_not_counted_unlike_in_tensorflow(tf, gqtf, in_graph):
     v1 = tf.compat.v1
     counts = []
     with in_graph.build():
@@ -274,16 +277,16 @@ def test_local_step_of_one_entry(tf, gqtf, in_graph):
 
 
 @pytest.mark.parametrize("reduction_type", [None, b"MEAN"])
-def test_reduction_type_that_is_no_string(tf, gqtf, offer_and_take, reduction_type):
+def test_non_string_reduction_type_is_rejected_unlike_in_tensorflow(tf, gqtf, apply_and_take, reduction_type):
     gradients, options = [([1], [[2.0]])] * 2, {"num_required": 2, "reduction_type": reduction_type}
-    assert offer_and_take(tf.compat.v1, gradients, **options) == [(1, 2.0)]  # the default
+    assert apply_and_take(tf.compat.v1, gradients, **options) == [(1, 2.0)]  # TensorFlow uses MEAN.
     try:
-        refused = offer_and_take(gqtf, gradients, **options)
+        refused = apply_and_take(gqtf, gradients, **options)
     except (ValueError, tf.errors.InvalidArgumentError) as error:
         refused = error
     assert "reduction_type: expected one of ('MEAN', 'SUM'" in str(refused)
 
 
-def test_shape_of_one_dimension_as_a_number_is_no_difference(tf, gqtf, offer_and_take):
+def test_integer_shape_means_one_dimension_as_in_tensorflow(tf, gqtf, apply_and_take):
     for classes in (tf.compat.v1, gqtf):
-        assert "index is 5 exceeded 5" in str(offer_and_take(classes, [([5], [1.0])], shape=5))
+        assert "index is 5 exceeded 5" in str(apply_and_take(classes, [([5], [1.0])], shape=5))

@@ -1,4 +1,4 @@
-"""Rounds of a server, in each mode: several programs, several TensorFlows, one round."""
+"""TensorFlow programs that share an accumulator on a `gradquorum.Server`, in each execution mode."""
 
 import contextlib
 import os
@@ -24,7 +24,7 @@ pytestmark = [
 
 @pytest.fixture
 def shared(server, request):
-    """A handle of this library's on the round that a test shares."""
+    """A plain gradquorum handle to the test's shared accumulator."""
     acc = gq.SparseConditionalAccumulator(
         "float32", [5, 1], shared_name=f"facade-{request.node.name}", target=server.address
     )
@@ -37,14 +37,14 @@ def name(request):
     return f"facade-{request.node.name}"
 
 
-def test_eager_accumulator_shares_a_servers_round(gqtf, server, shared, name):
+def test_eager_mode_shares_an_accumulator_on_a_server(gqtf, server, shared, name):
     acc = gqtf.SparseConditionalAccumulator("float32", [5, 1], shared_name=name, target=server.address)
     acc.apply_grad([1, 1], [[1.0], [2.0]])
     shared.apply_grad([1], np.float32([[5.0]]))
     assert acc.take_grad(2).values.numpy().tolist() == [[4.0]]
 
 
-def test_function_shares_a_servers_round(tf, gqtf, server, shared, name):
+def test_tf_function_shares_an_accumulator_on_a_server(tf, gqtf, server, shared, name):
     acc = gqtf.SparseConditionalAccumulator("float32", [5, 1], shared_name=name, target=server.address)
 
     @tf.function
@@ -56,7 +56,7 @@ def test_function_shares_a_servers_round(tf, gqtf, server, shared, name):
     assert shared.global_step == 1
 
 
-def test_session_shares_a_servers_round(tf, gqtf, server, shared, name, in_graph):
+def test_session_shares_an_accumulator_on_a_server(tf, gqtf, server, shared, name, in_graph):
     with in_graph.build():
         acc = gqtf.SparseConditionalAccumulator("float32", [5, 1], shared_name=name, target=server.address)
         apply, take, count = acc.apply_grad([1, 1], [[1.0], [2.0]]), acc.take_grad(2), acc.num_accumulated()
@@ -76,7 +76,9 @@ def test_session_shares_a_servers_round(tf, gqtf, server, shared, name, in_graph
 
 
 @pytest.mark.parametrize("ending", ["close", "deadline"])
-def test_sessions_take_from_a_server_can_be_ended(tf, gqtf, server, shared, name, in_graph, run_thread, ending):
+def test_session_close_or_timeout_cancels_a_take_from_a_server(
+    tf, gqtf, server, shared, name, in_graph, run_thread, ending
+):
     with in_graph.build():
         acc = gqtf.SparseConditionalAccumulator("float32", [5, 1], shared_name=name, target=server.address)
         take = acc.take_grad(1)
@@ -91,13 +93,11 @@ def test_sessions_take_from_a_server_can_be_ended(tf, gqtf, server, shared, name
             session.close()
             assert isinstance(taking.error(), tf.errors.CancelledError)
     shared.apply_grad([1], np.float32([[5.0]]))
-    assert shared.take_grad(1, timeout=TIMEOUT).values.tolist() == [[5.0]]  # nothing was lost
+    assert shared.take_grad(1, timeout=TIMEOUT).values.tolist() == [[5.0]]  # No gradient was lost.
 
 
-def test_ctrl_c_while_a_sessions_take_runs_out_of_time_reaches_the_caller(
-    tf, gqtf, server, shared, name, in_graph, run_thread
-):
-    """In the main thread TensorFlow lets go of what the run held, and no Python may run there: it would lose Ctrl-C."""
+def test_ctrl_c_reaches_the_caller_of_a_take_that_times_out(tf, gqtf, server, shared, name, in_graph, run_thread):
+    """TensorFlow frees a run's arrays in the main thread, where a Python callback would swallow Ctrl-C."""
     with in_graph.build():
         acc = gqtf.SparseConditionalAccumulator("float32", [5, 1], shared_name=name, target=server.address)
         take, count, apply = acc.take_grad(1).values, acc.num_accumulated(), acc.apply_grad([1], [[5.0]])
@@ -109,17 +109,17 @@ def test_ctrl_c_while_a_sessions_take_runs_out_of_time_reaches_the_caller(
 
     with in_graph.session() as session:
         interrupting = run_thread(interrupt)
-        # TensorFlow may make a RuntimeError of it, which names it, as with its own accumulators.
+        # TensorFlow may wrap the KeyboardInterrupt in a RuntimeError, as it does with its own accumulators.
         with pytest.raises((KeyboardInterrupt, RuntimeError)) as error:
             session.run(take, options=tf.compat.v1.RunOptions(timeout_in_ms=500))
         assert "KeyboardInterrupt" in repr(error.value)
         interrupting.result()
         session.run(apply)
-        assert session.run(count) == 1  # the take has left its line
+        assert session.run(count) == 1  # The take has left the queue.
         assert session.run(take).tolist() == [[5.0]]
 
 
-def test_dense_over_a_server(gqtf, server, name, in_graph):
+def test_dense_accumulator_works_on_a_server(gqtf, server, name, in_graph):
     with in_graph.build():
         acc = gqtf.ConditionalAccumulator("float32", [2], shared_name=name, target=server.address)
         apply, take = acc.apply_grad([1.0, 2.0]), acc.take_grad(1)
@@ -129,8 +129,8 @@ def test_dense_over_a_server(gqtf, server, name, in_graph):
 
 
 @pytest.mark.usefixtures("tf")
-def test_worker_process_with_a_session_of_its_own(server, shared, name):
-    """What a distributed program of TensorFlow 1 becomes: each worker runs its own session against the server."""
+def test_worker_process_applies_a_gradient_from_its_own_session(server, shared, name):
+    """In a distributed TensorFlow 1 program, each worker runs its own session against the server."""
     script = textwrap.dedent(
         """
         import sys
@@ -149,7 +149,7 @@ def test_worker_process_with_a_session_of_its_own(server, shared, name):
 
 
 @pytest.mark.usefixtures("tf")
-def test_program_that_ends_right_after_a_take_has_told_the_server(server, shared, name):
+def test_delivery_is_confirmed_if_the_program_exits_right_after_a_take(server, shared, name):
     script = textwrap.dedent(
         """
         import sys
@@ -186,8 +186,8 @@ def test_connect_makes_a_server_the_default(tf, gqtf, server, shared, name, in_g
 
 
 @pytest.mark.usefixtures("tf")
-def test_program_with_the_behavior_of_version_2_switched_off(server, shared, name):
-    """As programs of TensorFlow 1 begin today; both kinds of rounds, in the default graph."""
+def test_accumulators_work_after_disable_v2_behavior(server, shared, name):
+    """Local and remote accumulators work in the default graph, as TensorFlow 1 programs use it today."""
     script = textwrap.dedent(
         """
         import sys
@@ -210,11 +210,11 @@ def test_program_with_the_behavior_of_version_2_switched_off(server, shared, nam
     )
     assert done.returncode == 0, done.stderr
     assert done.stdout == "[[3.0]] [[3.0]] [1.0, 2.0]\n0 0 0\n"
-    assert "gradquorum" not in done.stderr  # TensorFlow's warnings about what we call
+    assert "gradquorum" not in done.stderr  # TensorFlow did not warn about any of our calls.
     assert shared.global_step == 1
 
 
-def test_variables_of_tensorflow_1_in_a_session_over_a_server(tf, gqtf, server, shared, name, in_graph):
+def test_reference_variables_can_be_applied_to_a_server(tf, gqtf, server, shared, name, in_graph):
     v1 = tf.compat.v1
     with in_graph.build():
         rows = v1.Variable([[3.0]], use_resource=False)
@@ -227,10 +227,10 @@ def test_variables_of_tensorflow_1_in_a_session_over_a_server(tf, gqtf, server, 
 
 
 @pytest.mark.parametrize("threads", [1, 2])
-def test_waiting_takes_of_a_session_leave_threads_to_applies(
+def test_waiting_takes_do_not_starve_applies_of_session_threads(
     tf, gqtf, server, shared, name, in_graph, run_thread, threads
 ):
-    """Two tables, as a chief takes them, in a session with no more threads than takes."""
+    """The chief takes two tables, in a session with no more threads than takes."""
     v1 = tf.compat.v1
     with in_graph.build():
         accs = [
@@ -249,9 +249,7 @@ def test_waiting_takes_of_a_session_leave_threads_to_applies(
         acc.accumulator_ref.close(for_all=True)
 
 
-def test_takes_of_sessions_are_served_in_the_order_in_which_they_began(
-    tf, gqtf, server, shared, name, in_graph, run_thread
-):
+def test_takes_from_several_sessions_are_served_in_fifo_order(tf, gqtf, server, shared, name, in_graph, run_thread):
     v1 = tf.compat.v1
     with in_graph.build():
         acc = gqtf.SparseConditionalAccumulator("float32", [5, 1], shared_name=name, target=server.address)
@@ -271,10 +269,10 @@ def test_takes_of_sessions_are_served_in_the_order_in_which_they_began(
         assert [call.result().tolist() for call in takes] == [[[float(i)]] for i in range(len(needs))]
 
 
-def test_gradient_between_the_end_of_a_session_and_that_of_its_look_is_not_lost(
+def test_gradient_applied_while_a_session_closes_is_not_lost(
     tf, gqtf, server, shared, name, in_graph, run_thread, monkeypatch
 ):
-    """A Python operation does not notice that its run was cancelled, and one after it would run, too."""
+    """A Python operation does not notice that its run was cancelled, and the next Python operation would still run."""
     monkeypatch.setattr("gradquorum.tensorflow.session.server_wait.POLL_SECONDS", TIMEOUT)
     with in_graph.build():
         acc = gqtf.SparseConditionalAccumulator("float32", [5, 1], shared_name=name, target=server.address)
@@ -297,7 +295,7 @@ def test_gradient_between_the_end_of_a_session_and_that_of_its_look_is_not_lost(
             waiting = run_thread(run, session, never)
             assert begun.wait(TIMEOUT)
             closing = run_thread(session.close)
-            assert not waiting.result()  # it began after the take's run, so that one has been cancelled, too
+            assert not waiting.result()  # This run began after the take's run, so the take was cancelled too.
             shared.apply_grad([1], np.float32([[float(step)]]), local_step=step)
             closing.result()
             taken = taking.result()
@@ -307,9 +305,7 @@ def test_gradient_between_the_end_of_a_session_and_that_of_its_look_is_not_lost(
     assert num_cancelled
 
 
-def test_round_that_was_read_when_the_time_was_over_is_rolled_back(
-    tf, gqtf, server, shared, name, in_graph, run_thread, monkeypatch
-):
+def test_round_read_after_the_timeout_is_rolled_back(tf, gqtf, server, shared, name, in_graph, run_thread, monkeypatch):
     v1 = tf.compat.v1
     with in_graph.build():
         acc = gqtf.SparseConditionalAccumulator("float32", [5, 1], shared_name=name, target=server.address)
@@ -330,7 +326,7 @@ def test_round_that_was_read_when_the_time_was_over_is_rolled_back(
         shared.apply_grad([1], np.float32([[5.0]]))
         taking = run_thread(session.run, take, None, options)
         assert reading.wait(TIMEOUT)
-        with pytest.raises(tf.errors.DeadlineExceededError):  # then the time of the other one has been over for long
+        with pytest.raises(tf.errors.DeadlineExceededError):  # This wait outlasts the timeout of the take.
             session.run(never, options=v1.RunOptions(timeout_in_ms=1500))
         go_on.set()
         assert isinstance(taking.error(), tf.errors.DeadlineExceededError)
@@ -340,9 +336,7 @@ def test_round_that_was_read_when_the_time_was_over_is_rolled_back(
 
 
 @pytest.mark.parametrize("closed", ["accumulator", "server"])
-def test_take_when_its_accumulator_or_server_is_closed_is_cancelled_with_the_message(
-    tf, gqtf, in_graph, run_thread, closed
-):
+def test_closing_the_accumulator_or_server_cancels_a_waiting_take(tf, gqtf, in_graph, run_thread, closed):
     with gq.Server() as server, in_graph.build():
         acc = gqtf.SparseConditionalAccumulator("float32", [5, 1], shared_name="Q", target=server.address)
         take = acc.take_grad(1)
@@ -356,10 +350,10 @@ def test_take_when_its_accumulator_or_server_is_closed_is_cancelled_with_the_mes
 
 
 @pytest.mark.parametrize("mode", ["function", "graph"])
-def test_server_knows_of_a_delivery_while_the_run_of_the_take_goes_on(
+def test_delivery_is_confirmed_to_the_server_before_the_run_ends(
     tf, gqtf, server, shared, name, in_graph, run_thread, mode
 ):
-    """So that nothing that happens to the rest of the run, or to this process, can bring the round a second time."""
+    """Otherwise, a later failure of the run or the process could deliver the round a second time."""
     using, go_on = threading.Event(), threading.Event()
 
     def use(values):
@@ -382,10 +376,10 @@ def test_server_knows_of_a_delivery_while_the_run_of_the_take_goes_on(
 
 
 @pytest.mark.parametrize("control_flow", ["cond", "loop", "function", "dataset"])
-def test_operations_of_a_graph_inside_functions_where_tensorflows_own_is_rejected(
+def test_server_accumulator_works_in_control_flow_unlike_tensorflows(
     tf, gqtf, server, shared, name, in_graph, control_flow
 ):
-    """A reference cannot pass into a function; what is on a server has none."""
+    """TensorFlow cannot pass a reference into a function. An accumulator on a server needs no reference."""
     v1 = tf.compat.v1
 
     def offer_and_take(acc, i):
@@ -415,9 +409,7 @@ def test_operations_of_a_graph_inside_functions_where_tensorflows_own_is_rejecte
     assert shared.num_accumulated() == shared.num_undelivered == 0
 
 
-def test_number_of_64_bits_is_taken_and_a_shared_name_is_one_round_in_all_containers(
-    tf, gqtf, server, shared, name, in_graph
-):
+def test_int64_num_required_is_accepted_and_shared_name_spans_containers(tf, gqtf, server, shared, name, in_graph):
     v1 = tf.compat.v1
     with in_graph.build():
         with in_graph.graph.container("one"):
@@ -435,7 +427,7 @@ def test_number_of_64_bits_is_taken_and_a_shared_name_is_one_round_in_all_contai
         assert two.run(take).tolist() == [[5.0]]
 
 
-def test_number_that_is_no_integer_is_rejected_when_the_graph_is_built(tf, gqtf, server, shared, name, in_graph):
+def test_non_integer_num_required_is_rejected_when_the_graph_is_built(tf, gqtf, server, shared, name, in_graph):
     with in_graph.build():
         acc = gqtf.SparseConditionalAccumulator("float32", [5, 1], shared_name=name, target=server.address)
         with pytest.raises(TypeError, match="num_required: expected integers, got float32"):

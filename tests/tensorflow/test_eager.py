@@ -1,4 +1,4 @@
-"""Eager mode: immediate effect, TensorFlow's tensors, errors and dtypes."""
+"""Eager mode: calls take effect immediately, and use TensorFlow's tensors, errors and dtypes."""
 
 import numpy as np
 import pytest
@@ -9,7 +9,7 @@ from tests.support import wait_for_waiters
 pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
 
-def test_slices_in_and_out_with_repeats_are_summed(tf, gqtf):
+def test_indexed_slices_with_repeated_ids_are_summed(tf, gqtf):
     acc = gqtf.SparseConditionalAccumulator(tf.float32, shape=[5, 1])
     slices = tf.IndexedSlices(tf.constant([[1.0], [2.0], [4.0]]), tf.constant([3, 1, 3]), tf.constant([5, 1]))
     assert acc.apply_indexed_slices_grad(slices) is None
@@ -22,7 +22,7 @@ def test_slices_in_and_out_with_repeats_are_summed(tf, gqtf):
     assert taken.dense_shape.numpy().tolist() == [5, 1]
 
 
-def test_gradient_of_an_embedding_passes_as_it_is(tf, gqtf):
+def test_embedding_gradient_from_a_tape_is_accepted(tf, gqtf):
     table = tf.Variable(tf.ones([5, 2]))
     with tf.GradientTape() as tape:
         loss = tf.reduce_sum(tf.gather(table, [4, 1, 4]))
@@ -35,7 +35,7 @@ def test_gradient_of_an_embedding_passes_as_it_is(tf, gqtf):
 
 
 @pytest.mark.parametrize("name", ["float16", "bfloat16", "float32", "float64", "complex64", "complex128"])
-def test_dtypes_come_back_as_they_went_in(tf, gqtf, name):
+def test_take_grad_keeps_the_dtype(tf, gqtf, name):
     dtype = tf.as_dtype(name)
     acc = gqtf.SparseConditionalAccumulator(dtype)
     acc.apply_grad([2, 2], tf.cast([[1], [2]], dtype))
@@ -45,7 +45,7 @@ def test_dtypes_come_back_as_they_went_in(tf, gqtf, name):
     assert complex(values[0, 0].numpy()) == 4
 
 
-def test_values_of_another_dtype_are_rejected_with_the_cast_of_tensorflow(tf, gqtf):
+def test_wrong_value_dtype_is_rejected_with_a_hint_to_use_tf_cast(tf, gqtf):
     for acc, error in (
         (gqtf.SparseConditionalAccumulator(tf.float32), tf.errors.InvalidArgumentError),
         (gq.SparseConditionalAccumulator(tf.float32), gq.InvalidDTypeError),
@@ -72,7 +72,7 @@ def test_symbolic_tensors_are_rejected_with_the_alternative(tf):
         (lambda acc: acc.take_grad(0), "InvalidArgumentError", "num_required must be positive, but was 0"),
     ],
 )
-def test_rejections_are_tensorflows_errors(tf, gqtf, call, error, words):
+def test_invalid_arguments_raise_tensorflows_errors(tf, gqtf, call, error, words):
     acc = gqtf.SparseConditionalAccumulator(tf.float32, shape=[5, 1])
     with pytest.raises(getattr(tf.errors, error), match=words):
         call(acc)
@@ -117,7 +117,7 @@ def test_take_waits_for_other_threads(tf, gqtf, run_thread):
     assert taking.result().indices.numpy().tolist() == [1]
 
 
-def test_take_when_closed_meanwhile_is_cancelled(tf, gqtf, run_thread):
+def test_closing_the_accumulator_cancels_a_waiting_take(tf, gqtf, run_thread):
     acc = gqtf.SparseConditionalAccumulator(tf.float32)
     taking = run_thread(acc.take_grad, 1)
     wait_for_waiters(acc.accumulator_ref, 1)
@@ -136,12 +136,12 @@ def test_values_of_a_result_are_not_copied(tf, gqtf, monkeypatch):
     acc = gqtf.SparseConditionalAccumulator(tf.float32)
     acc.apply_grad(np.arange(1000), np.ones((1000, 64), np.float32))
     _, values, _ = acc.take_grad(1)
-    if seen[0].values.ctypes.data % 64 == 0:  # what TensorFlow asks of memory that it takes over
+    if seen[0].values.ctypes.data % 64 == 0:  # TensorFlow avoids the copy only for memory with this alignment.
         assert np.asarray(values).ctypes.data == seen[0].values.ctypes.data
     assert float(tf.reduce_sum(values)) == 64000
 
 
-def test_round_whose_result_cannot_become_tensors_is_kept(tf, gqtf, monkeypatch):
+def test_round_is_kept_if_the_conversion_to_tensors_fails(tf, gqtf, monkeypatch):
     def fail(array):
         raise tf.errors.ResourceExhaustedError(None, None, "no memory on that device")
 
@@ -154,7 +154,7 @@ def test_round_whose_result_cannot_become_tensors_is_kept(tf, gqtf, monkeypatch)
     assert acc.take_grad(1).indices.numpy().tolist() == [1]
 
 
-def test_dense(tf, gqtf):
+def test_dense_accumulator_behaves_like_tensorflows(tf, gqtf):
     acc = gqtf.ConditionalAccumulator(tf.float32, shape=[2])
     theirs = tf.compat.v1.ConditionalAccumulator(tf.float32, shape=[2])
     for each in (acc, theirs):
@@ -166,7 +166,7 @@ def test_dense(tf, gqtf):
         assert int(each.num_accumulated()) == 0
 
 
-def test_variables_of_keras_are_steps_and_numbers(tf, gqtf):
+def test_keras_variables_are_accepted_as_arguments(tf, gqtf):
     keras = pytest.importorskip("keras")
     variable = getattr(keras, "Variable", tf.Variable)  # Keras 2 uses TensorFlow's variables.
     optimizer = keras.optimizers.SGD(0.1)

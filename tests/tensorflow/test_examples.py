@@ -1,4 +1,4 @@
-"""The examples with TensorFlow run, and do what they say; and the learning-rate note is as measured."""
+"""The TensorFlow examples work as documented, and the manual's learning rate table matches a measurement."""
 
 import os
 import re
@@ -28,35 +28,35 @@ def run(name, *arguments):
 
 
 @pytest.mark.usefixtures("tf")
-def test_keras_replicas():
+def test_keras_replicas_example_reduces_the_loss():
     found = re.fullmatch(r"60 steps of 3 of 4 replicas: loss (\d\.\d+) -> (\d\.\d+)\n", run("keras_replicas.py"))
     assert found
     assert float(found[2]) < 0.6 * float(found[1])
 
 
 @pytest.mark.usefixtures("tf")
-def test_tensorflow_accumulation():
+def test_accumulation_example_runs_three_steps():
     assert re.fullmatch(
         r"(step \d: \d\d rows of 100000 held, taken and updated\n){3}", run("tensorflow_accumulation.py")
     )
 
 
 @pytest.mark.usefixtures("tf")
-def test_tensorflow_cluster(tmp_path):
+def test_cluster_example_learns_and_saves_a_checkpoint(tmp_path):
     output = run("tensorflow_cluster.py", "--steps=60", f"--checkpoints={tmp_path}")
     assert float(re.search(r"held-out accuracy (\d\.\d+)", output)[1]) > 0.7
     assert (tmp_path / "checkpoint").exists()
 
 
 @pytest.mark.usefixtures("gqtf")
-def test_accumulator_of_the_page():
+def test_accumulator_example_in_the_manual_gives_the_expected_rows():
     exec(block("tf-accumulator"), names := {})
     assert np.asarray(names["take"].indices).tolist() == [1, 3]
     assert np.asarray(names["take"].values).tolist() == [[2], [1]]
 
 
 @pytest.mark.usefixtures("tf")
-def test_worker_of_the_page_learns():
+def test_worker_example_in_the_manual_learns():
     exec(block("tf-worker"), names := {})
     sizes = {"user": 200, "item": 100}
     members = {name: gq.SparseSpec("float32", (size, 8), "MEAN_BY_COUNT") for name, size in sizes.items()}
@@ -66,11 +66,11 @@ def test_worker_of_the_page_learns():
         threads.submit(names["work"], sync, params, 0)
         sync.run(200, timeout=60)
     guess = params.export("user") @ params.export("item").T
-    assert np.square(guess - np.indices(guess.shape).sum(0) % 2).mean() < 0.01  # it begins at 0.5
+    assert np.square(guess - np.indices(guess.shape).sum(0) % 2).mean() < 0.01  # The initial error is 0.5.
 
 
 @pytest.mark.usefixtures("tf")
-def test_update_with_keras_of_the_page_keeps_the_table_equal_to_the_variable():
+def test_keras_example_in_the_manual_keeps_the_table_and_variable_equal():
     exec(block("tf-keras-update"), names := {})
     table, first = names["table"], names["table"].copy()
     group = gq.AccumulatorGroup({"user": gq.SparseSpec("float32", table.shape)})
@@ -82,9 +82,7 @@ def test_update_with_keras_of_the_page_keeps_the_table_equal_to_the_variable():
 
 
 @pytest.mark.parametrize("num_partitions", [1, 3])
-def test_tables_brought_over_as_on_the_page_give_the_rows_that_tensorflow_looks_up(
-    tf, tmp_path, monkeypatch, num_partitions
-):
+def test_checkpoint_import_in_the_manual_matches_tensorflows_lookup(tf, tmp_path, monkeypatch, num_partitions):
     torch = pytest.importorskip("torch")
     monkeypatch.chdir(tmp_path)
     v1, vocabulary = tf.compat.v1, list("abcdefgh")
@@ -101,8 +99,8 @@ def test_tables_brought_over_as_on_the_page_give_the_rows_that_tensorflow_looks_
     np.testing.assert_array_equal(names["keyed"](torch.from_numpy(gq.string_ids(vocabulary))).detach(), expected)
 
 
-def test_learning_rate_note_is_as_measured(tf, gqtf):
-    """Raw Zipf ids from four workers: the table of docs/from-tensorflow.md."""
+def test_learning_rate_table_in_the_manual_matches_a_measurement(tf, gqtf):
+    """The table in docs/from-tensorflow.md uses unsorted, repeated Zipf ids from four workers."""
     theirs = measure(tf.compat.v1, 1.3, 4096, "MEAN")
     row = f"| 1.3 | 4096 | {theirs:.2f} | {measure(gqtf, 1.3, 4096, 'MEAN'):.2f} | 1.00 |"
     assert 3.9 < theirs < 4.0

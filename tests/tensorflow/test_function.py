@@ -1,4 +1,4 @@
-"""`tf.function`: program order, one accumulator for all traces, and waits that hold no thread."""
+"""`tf.function`: operations run in program order, traces share one accumulator, and waiting takes hold no thread."""
 
 import contextlib
 import threading
@@ -53,8 +53,8 @@ def test_accumulator_made_in_a_function_without_a_shared_name_is_rejected(tf, gq
         make()
 
 
-def test_tensorflows_own_dense_one_is_another_for_each_trace(tf):
-    """Why ours is refused without a shared name."""
+def test_tensorflows_dense_accumulator_is_recreated_for_each_trace(tf):
+    """This is why our classes require a `shared_name` inside a function."""
 
     @tf.function
     def offer(value):
@@ -68,7 +68,7 @@ def test_tensorflows_own_dense_one_is_another_for_each_trace(tf):
 
 
 @pytest.mark.parametrize("waiting", [1, 16])
-def test_waiting_takes_hold_no_thread_that_an_apply_needs(tf, gqtf, run_thread, waiting):
+def test_waiting_takes_do_not_starve_applies_of_threads(tf, gqtf, run_thread, waiting):
     acc = gqtf.SparseConditionalAccumulator(tf.float32)
 
     @tf.function(input_signature=[])
@@ -94,7 +94,7 @@ def test_waiting_takes_hold_no_thread_that_an_apply_needs(tf, gqtf, run_thread, 
         ([-1], [[1.0]], "index of slice 0 is negative"),
     ],
 )
-def test_rejections_are_invalid_argument_errors_with_tensorflows_message(tf, gqtf, ids, values, words):
+def test_invalid_arguments_raise_tensorflows_error_and_message(tf, gqtf, ids, values, words):
     acc = gqtf.SparseConditionalAccumulator(tf.float32, shape=[5, 1])
 
     @tf.function
@@ -113,7 +113,7 @@ def test_rejections_are_invalid_argument_errors_with_tensorflows_message(tf, gqt
         take()
 
 
-def test_take_when_closed_meanwhile_is_cancelled_with_the_message(tf, gqtf, run_thread):
+def test_closing_the_accumulator_cancels_a_waiting_take(tf, gqtf, run_thread):
     acc = gqtf.SparseConditionalAccumulator(tf.float32)
     taking = run_thread(tf.function(lambda: acc.take_grad(1).values))
     wait_for_waiters(acc.accumulator_ref, 1)
@@ -125,8 +125,8 @@ def test_take_when_closed_meanwhile_is_cancelled_with_the_message(tf, gqtf, run_
     wait_until(lambda: not wait._queues)
 
 
-def test_call_of_a_closed_accumulator_ends_as_unknown_error_with_the_message(tf, gqtf):
-    """A Python function can raise only a few of TensorFlow's classes; an eager call raises FailedPreconditionError."""
+def test_closed_accumulator_raises_unknown_error_in_a_function(tf, gqtf):
+    """An operation that calls Python can raise only a few of TensorFlow's error classes."""
     acc = gqtf.SparseConditionalAccumulator(tf.float32)
     acc.accumulator_ref.close()
     with pytest.raises(tf.errors.FailedPreconditionError, match="closed"):
@@ -156,7 +156,7 @@ def test_eager_accumulator_in_a_graph_of_tensorflow_1_is_rejected(tf, gqtf, in_g
 @pytest.mark.parametrize(
     "is_remote", [False, pytest.param(True, marks=pytest.mark.linux)], ids=["in the graph", "over a server"]
 )
-def test_accumulator_of_a_graph_outside_of_it_is_rejected_with_what_to_do(tf, gqtf, in_graph, kind, is_remote):
+def test_graph_accumulator_is_rejected_outside_its_graph(tf, gqtf, in_graph, kind, is_remote):
     with gq.Server() if is_remote else contextlib.nullcontext() as server:
         with in_graph.build():
             acc = getattr(gqtf, kind)(tf.float32, target=server and server.address, name="emb")
@@ -196,7 +196,7 @@ def test_keras_optimizer_updates_the_rows_of_a_take(tf, gqtf):
     assert np.flatnonzero(np.any(table.numpy() != 1, axis=1)).tolist() == [1, 3]
 
 
-def test_number_that_is_no_integer_is_rejected_when_the_function_is_traced(tf, gqtf):
+def test_non_integer_num_required_is_rejected_when_the_function_is_traced(tf, gqtf):
     acc = gqtf.SparseConditionalAccumulator(tf.float32)
     acc.apply_grad([1], [[1.0]])
     with pytest.raises(TypeError, match="num_required: expected integers, got float32"):
@@ -205,7 +205,7 @@ def test_number_that_is_no_integer_is_rejected_when_the_function_is_traced(tf, g
 
 
 @pytest.mark.parametrize("place", ["function", "loop", "nested"])
-def test_take_that_is_interrupted_by_an_error_elsewhere_leaves_the_queue(tf, gqtf, run_thread, place):
+def test_take_interrupted_by_another_operations_error_leaves_the_queue(tf, gqtf, run_thread, place):
     acc = gqtf.SparseConditionalAccumulator(tf.float32)
     fail = threading.Event()
 
@@ -226,7 +226,7 @@ def test_take_that_is_interrupted_by_an_error_elsewhere_leaves_the_queue(tf, gqt
 
     @tf.function
     def both(number):
-        bad = tf.numpy_function(failing, [number], tf.float32, stateful=False)  # at the same time as the take
+        bad = tf.numpy_function(failing, [number], tf.float32, stateful=False)  # This runs concurrently with the take.
         return inner() + bad
 
     for value in (1.0, 2.0):
@@ -240,13 +240,13 @@ def test_take_that_is_interrupted_by_an_error_elsewhere_leaves_the_queue(tf, gqt
         fail.clear()
 
 
-def test_round_that_nobody_fetches_is_rolled_back(tf, gqtf, run_thread):
-    """The error comes when the round is there, but the operation that fetches it has not run."""
+def test_unfetched_round_is_rolled_back(tf, gqtf, run_thread):
+    """The run fails after the round is complete, but before the operation that fetches the round has run."""
     acc = gqtf.SparseConditionalAccumulator(tf.float32)
     offers = acc._backend._operations._takes
     come, fail = threading.Event(), threading.Event()
 
-    def ended(number):  # and the queue is not fed
+    def ended(number):  # This replacement does not feed the queue, so the round is never fetched.
         come.set()
 
     offers._listener.ended = ended
@@ -269,7 +269,7 @@ def test_round_that_nobody_fetches_is_rolled_back(tf, gqtf, run_thread):
     assert [acc.take_grad(1).values.numpy().tolist() for _ in range(2)] == [[[5.0]], [[6.0]]]
 
 
-def test_round_that_was_read_when_the_run_had_failed_is_rolled_back(tf, gqtf, run_thread, monkeypatch):
+def test_round_read_after_the_run_failed_is_rolled_back(tf, gqtf, run_thread, monkeypatch):
     acc = gqtf.SparseConditionalAccumulator(tf.float32)
     wait, reading, go_on = acc._backend._operations._wait, threading.Event(), threading.Event()
     read = type(wait)._read
@@ -315,7 +315,7 @@ def test_takes_leave_no_queues_behind(tf, gqtf):
     assert (len(wait._queues), len(wait._dead)) == (0, 0)
 
 
-def test_takes_one_after_the_other_use_few_names_which_tensorflow_would_never_forget(tf, gqtf):
+def test_sequential_takes_reuse_queue_names_to_avoid_a_leak(tf, gqtf):
     from gradquorum.tensorflow.eager import function_wait
 
     acc = gqtf.SparseConditionalAccumulator(tf.float32, shape=[5, 1])

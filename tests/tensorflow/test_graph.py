@@ -1,4 +1,7 @@
-"""A graph of TensorFlow 1 and its sessions: the gate, what it waits for, and what ends a wait."""
+"""Accumulators in TensorFlow 1 graphs and sessions: blocking, cancellation, and freeing gradients.
+
+The *gate* is the small built-in accumulator that counts gradients; see `gradquorum.tensorflow.session`.
+"""
 
 import gc
 import signal
@@ -43,11 +46,11 @@ def num_held(built):
 
 
 def started_takes(built):
-    """Takes that wait at their gate, over all sessions (a look behind the public names)."""
+    """Return the number of takes that are waiting, across all sessions."""
     return built.acc._backend._store.num_waiting
 
 
-def test_operations_run_and_tensors_eval(tf, built):
+def test_operations_support_run_and_tensors_support_eval(tf, built):
     with built.session():
         feed = {built.ids: [3, 1, 3], built.values: [[1.0], [2.0], [4.0]], built.step: 0}
         assert built.apply.run(feed) is None
@@ -57,7 +60,7 @@ def test_operations_run_and_tensors_eval(tf, built):
         assert num_held(built) == 0
 
 
-def test_sessions_of_one_graph_have_rounds_of_their_own(built):
+def test_sessions_of_one_graph_have_separate_accumulator_state(built):
     with built.session() as one, built.session() as two:
         offer(one, built, [1], [1.0])
         offer(two, built, [2], [2.0])
@@ -67,7 +70,7 @@ def test_sessions_of_one_graph_have_rounds_of_their_own(built):
         assert rows(one.run(built.take, {built.number: 1})) == [(1, 1.0)]
 
 
-def test_take_when_its_session_is_closed_is_cancelled_with_tensorflows_message(tf, built, run_thread):
+def test_closing_the_session_cancels_a_waiting_take(tf, built, run_thread):
     with built.session() as session:
         taking = run_thread(session.run, built.take, {built.number: 1})
         wait_until(lambda: started_takes(built) == 1)
@@ -76,7 +79,7 @@ def test_take_when_its_session_is_closed_is_cancelled_with_tensorflows_message(t
     assert isinstance(error, tf.errors.CancelledError)
 
 
-def test_take_when_its_time_is_over_leaves_the_round_as_it_was(tf, built):
+def test_timed_out_take_keeps_the_gradients(tf, built):
     options = tf.compat.v1.RunOptions(timeout_in_ms=50)
     with built.session() as session:
         offer(session, built, [1], [1.0])
@@ -87,7 +90,7 @@ def test_take_when_its_time_is_over_leaves_the_round_as_it_was(tf, built):
         assert rows(session.run(built.take, {built.number: 2})) == [(1, 2.0)]
 
 
-def test_waiting_takes_do_not_keep_applies_waiting(built, run_thread):
+def test_waiting_takes_do_not_block_applies(built, run_thread):
     with built.session() as session:
         takes = [run_thread(session.run, built.take, {built.number: 1}) for _ in range(16)]
         wait_until(lambda: started_takes(built) == 16)
@@ -106,7 +109,7 @@ def test_rejected_gradient_changes_nothing(tf, built):
         assert num_held(built) == 1
 
 
-def test_gradients_whose_rows_differ_from_the_rounds_are_rejected_by_the_gate(tf, gqtf, in_graph):
+def test_row_shape_that_differs_from_earlier_gradients_is_rejected(tf, gqtf, in_graph):
     v1 = tf.compat.v1
     with in_graph.build():
         acc = gqtf.SparseConditionalAccumulator(tf.float32)
@@ -120,8 +123,8 @@ def test_gradients_whose_rows_differ_from_the_rounds_are_rejected_by_the_gate(tf
         assert session.run(take).values.tolist() == [[1.0, 1.0]]
 
 
-def test_concurrent_workers_every_accepted_gradient_is_in_exactly_one_take(tf, built, run_thread):
-    """Values are powers of two on rows of their own: a take tells exactly which gradients are in it."""
+def test_means_are_correct_with_concurrent_workers(tf, built, run_thread):
+    """Each worker applies ones to its own row and to a shared row, so every mean must be 1."""
     workers, rounds = 4, 40
     stop = threading.Event()
     step = [0]
@@ -136,7 +139,7 @@ def test_concurrent_workers_every_accepted_gradient_is_in_exactly_one_take(tf, b
         for _ in range(rounds):
             mean = dict(rows(session.run(built.take, {built.number: 3})))
             step[0] += 1
-            assert mean.pop(999) == 1.0  # the mean, however many there are
+            assert mean.pop(999) == 1.0  # The mean is 1 for any number of gradients.
             assert all(value == 1.0 for value in mean.values())
             assert mean
             taken += 1
@@ -145,13 +148,13 @@ def test_concurrent_workers_every_accepted_gradient_is_in_exactly_one_take(tf, b
             call.result()
         left = int(session.run(built.count))
     assert taken == rounds
-    assert left <= num_held(built)  # what is open, and what is stale and not yet forgotten
+    assert left <= num_held(built)  # The store also holds stale gradients that are not freed yet.
 
 
 def test_sum_counts_every_accepted_gradient_once(tf, gqtf, in_graph, run_thread):
     with in_graph.build():
         acc = gqtf.SparseConditionalAccumulator(tf.float32, reduction_type="SUM")
-        apply = acc.apply_grad([7, 7], [[0.5], [0.5]], local_step=2**40)  # never stale
+        apply = acc.apply_grad([7, 7], [[0.5], [0.5]], local_step=2**40)  # This step is never stale.
         take, count = acc.take_grad(1), acc.num_accumulated()
     with in_graph.session() as session:
         calls = [run_thread(lambda: [session.run(apply) for _ in range(50)]) for _ in range(4)]
@@ -163,7 +166,7 @@ def test_sum_counts_every_accepted_gradient_once(tf, gqtf, in_graph, run_thread)
         assert (total, session.run(count)) == (200.0, 0)
 
 
-def test_stale_gradients_are_forgotten_at_once_where_nobody_takes(built):
+def test_stale_gradients_are_freed_immediately_if_no_take_is_waiting(built):
     with built.session() as session:
         session.run(built.set_step, {built.step: 10})
         for _ in range(3):
@@ -173,7 +176,7 @@ def test_stale_gradients_are_forgotten_at_once_where_nobody_takes(built):
         assert num_held(built) == 1
 
 
-def test_stale_gradients_are_forgotten_two_takes_later_where_somebody_waits(tf, built, run_thread):
+def test_stale_gradients_are_freed_after_two_takes_if_a_take_is_waiting(tf, built, run_thread):
     with built.session() as session:
         session.run(built.set_step, {built.step: 10})
         for step in (10, 11):
@@ -187,8 +190,8 @@ def test_stale_gradients_are_forgotten_two_takes_later_where_somebody_waits(tf, 
         assert num_held(built) == 0
 
 
-def test_gradients_go_with_their_session(tf, built):
-    """When the session object is gone, or at the latest when TensorFlow is called after that."""
+def test_gradients_are_freed_with_their_session(tf, built):
+    """They are freed when the session object is collected, or at the latest on the next TensorFlow call."""
     with built.session() as other:
         with built.session() as session:
             for value in range(3):
@@ -201,14 +204,14 @@ def test_gradients_go_with_their_session(tf, built):
         assert rows(other.run(built.take, {built.number: 1})) == [(1, 7.0)]
 
 
-def test_gradient_that_the_gate_rejects_is_forgotten_with_the_next_take(tf, gqtf, in_graph, monkeypatch):
+def test_gradient_rejected_by_the_gate_is_freed_by_the_next_take(tf, gqtf, in_graph, monkeypatch):
     v1 = tf.compat.v1
     with in_graph.build():
         acc = gqtf.SparseConditionalAccumulator(tf.float32)
         values = v1.placeholder(tf.float32)
         apply, take = acc.apply_grad([1], values), acc.take_grad(1)
     in_graph.acc = acc
-    monkeypatch.setattr(type(acc._backend._store), "_row_shape_of_round", lambda *_: None)  # as if it came too early
+    monkeypatch.setattr(type(acc._backend._store), "_row_shape_of_round", lambda *_: None)  # Skip our shape check.
     with in_graph.session() as session:
         session.run(apply, {values: np.ones((1, 2))})
         with pytest.raises(tf.errors.InvalidArgumentError, match="expected values dim 1 to be 2, got 3"):
@@ -217,8 +220,8 @@ def test_gradient_that_the_gate_rejects_is_forgotten_with_the_next_take(tf, gqtf
         assert num_held(in_graph) == 0
 
 
-def test_round_that_is_merged_when_its_time_is_over_is_what_the_next_take_gets(tf, built, monkeypatch, run_thread):
-    """TensorFlow's own would lose a round that is taken when its time is over."""
+def test_round_merged_after_the_timeout_goes_to_the_next_take(tf, built, monkeypatch, run_thread):
+    """TensorFlow's own accumulator would lose this round."""
     store = built.acc._backend._store
     merge, merging, go_on = store._merge, threading.Event(), threading.Event()
 
@@ -235,12 +238,12 @@ def test_round_that_is_merged_when_its_time_is_over_is_what_the_next_take_gets(t
         taking = run_thread(session.run, built.take, {built.number: 1}, options)
         assert merging.wait(TIMEOUT)
         offer(session, built, [1], [6.0], 1)
-        with pytest.raises(tf.errors.DeadlineExceededError):  # then the time of the other one has been over for long
+        with pytest.raises(tf.errors.DeadlineExceededError):  # This wait outlasts the timeout of the first take.
             session.run(built.take, {built.number: 9}, v1.RunOptions(timeout_in_ms=1500))
         go_on.set()
         assert isinstance(taking.error(), tf.errors.DeadlineExceededError)
         assert session.run(built.count) == 1
-        assert rows(session.run(built.take, {built.number: 5})) == [(1, 5.0)]  # that one, however many were in it
+        assert rows(session.run(built.take, {built.number: 5})) == [(1, 5.0)]  # The kept round ignores the quorum.
         assert rows(session.run(built.take, {built.number: 1})) == [(1, 6.0)]
 
 
@@ -252,7 +255,7 @@ def test_empty_gradient_counts(tf, built):
         assert (taken.indices.shape, taken.values.shape, taken.shape.tolist()) == ((0,), (0, 1), [1000, 1])
 
 
-def test_merge_when_memory_runs_out_says_so_and_keeps_the_round(tf, built, monkeypatch):
+def test_out_of_memory_merge_raises_and_keeps_the_round(tf, built, monkeypatch):
     def failing(*_):
         raise MemoryError("injected")
 
@@ -267,7 +270,7 @@ def test_merge_when_memory_runs_out_says_so_and_keeps_the_round(tf, built, monke
 
 
 def test_signal_during_a_take_reaches_the_caller_and_keeps_the_round(tf, built, monkeypatch):
-    """Its handler runs when the session's run returns. So does, before it, whatever TensorFlow lets go of."""
+    """The signal handler runs when `Session.run` returns, after TensorFlow has released the run's arrays."""
 
     class Interrupted(Exception):
         pass
@@ -284,7 +287,7 @@ def test_signal_during_a_take_reaches_the_caller_and_keeps_the_round(tf, built, 
         with built.session() as session:
             offer(session, built, [1], [1.0])
             monkeypatch.setattr(type(built.acc._backend._store._reducer), "merge", failing)
-            # TensorFlow may make a RuntimeError of it, which names it.
+            # TensorFlow may wrap the exception in a RuntimeError.
             with pytest.raises((Interrupted, RuntimeError)) as error:
                 session.run(built.take, {built.number: 1})
             assert "Interrupted" in repr(error.value)
@@ -295,7 +298,7 @@ def test_signal_during_a_take_reaches_the_caller_and_keeps_the_round(tf, built, 
         signal.signal(signal.SIGUSR1, before)
 
 
-def test_number_of_several_entries_with_which_tensorflows_own_ends_the_process(tf, built):
+def test_vector_num_required_raises_and_keeps_the_gradients(tf, built):
     with built.session() as session:
         offer(session, built, [1], [1.0])
         with pytest.raises(tf.errors.InvalidArgumentError, match="num_required must be scalar"):
@@ -303,6 +306,6 @@ def test_number_of_several_entries_with_which_tensorflows_own_ends_the_process(t
         assert rows(session.run(built.take, {built.number: 1})) == [(1, 1.0)]
 
 
-def test_the_engine_is_the_one_of_the_library(built):
+def test_graph_accumulator_uses_the_default_engine(built):
     reducer = built.acc._backend._store._reducer
     assert type(reducer).__module__.endswith(gradquorum.core.engine.engine_name)

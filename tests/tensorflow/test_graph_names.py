@@ -1,4 +1,4 @@
-"""Accumulators in a graph of TensorFlow 1: names, what a shared name is one of, and dtypes."""
+"""Accumulators in a TensorFlow 1 graph: operation names, the scope of `shared_name`, and dtypes."""
 
 import numpy as np
 import pytest
@@ -14,7 +14,7 @@ def rows(taken):
 
 @pytest.mark.parametrize("where", ["graph", "server"])
 @pytest.mark.parametrize("kind", ["SparseConditionalAccumulator", "ConditionalAccumulator"])
-def test_names_are_those_of_tensorflow(request, tf, gqtf, where, kind):
+def test_operation_and_tensor_names_match_tensorflows(request, tf, gqtf, where, kind):
     options = {"target": request.getfixturevalue("server").address} if where == "server" else {}
     gradient = ([1], [[1.0]]) if kind.startswith("Sparse") else ([1.0],)
     names = []
@@ -35,7 +35,7 @@ def test_names_are_those_of_tensorflow(request, tf, gqtf, where, kind):
     assert names[0] == names[1]
 
 
-def test_shared_name_is_one_round_and_another_spec_is_rejected(tf, gqtf, in_graph):
+def test_shared_name_shares_the_accumulator_and_rejects_another_spec(tf, gqtf, in_graph):
     with in_graph.build():
         one = gqtf.SparseConditionalAccumulator(tf.float32, shape=[5, 1], shared_name="test-shared")
         two = gqtf.SparseConditionalAccumulator(tf.float32, shape=[5, 1], shared_name="test-shared")
@@ -47,7 +47,7 @@ def test_shared_name_is_one_round_and_another_spec_is_rejected(tf, gqtf, in_grap
         assert rows(session.run(take)) == [(1, 3.0)]
 
 
-def test_bfloat16_which_tensorflows_own_has_not(tf, gqtf, in_graph):
+def test_bfloat16_is_supported_in_a_graph(tf, gqtf, in_graph):
     with in_graph.build():
         acc = gqtf.SparseConditionalAccumulator(tf.bfloat16, shape=[5, 1])
         apply, take = acc.apply_grad([1, 1], [[1.0], [2.0]]), acc.take_grad(1)
@@ -68,7 +68,7 @@ def test_wrong_dtypes_are_rejected_when_the_graph_is_built(tf, gqtf, in_graph):
                 classes.SparseConditionalAccumulator(tf.float32, reduction_type="Invalid")
 
 
-def test_shared_name_is_one_of_its_graph_and_container(tf, gqtf):
+def test_shared_name_is_scoped_to_its_graph_and_container(tf, gqtf):
     v1 = tf.compat.v1
     for rows in (5, 9):
         with v1.Graph().as_default() as graph:
@@ -91,8 +91,8 @@ def test_shared_name_is_one_of_its_graph_and_container(tf, gqtf):
 
 
 @pytest.mark.parametrize("devices", [("/cpu:0", "/cpu:1"), ("/cpu:1", "/device:CPU:1"), ("", "/cpu:0")])
-def test_shared_name_is_one_of_its_device(tf, gqtf, devices):
-    """As with TensorFlow's own, and however the device is written."""
+def test_shared_name_is_scoped_to_its_device(tf, gqtf, devices):
+    """The behavior matches TensorFlow's, for any spelling of the device."""
     v1, seen = tf.compat.v1, []
     for classes in (v1, gqtf):
         with v1.Graph().as_default():

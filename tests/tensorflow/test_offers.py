@@ -1,4 +1,4 @@
-"""Takes of operations whose run may end at any moment: nothing is lost, and nobody waits for them."""
+"""`PendingTakes`: a TensorFlow run may end at any moment, without losing a round or blocking other runs."""
 
 import concurrent.futures
 import itertools
@@ -21,7 +21,7 @@ def acc(target):
 
 @pytest.fixture
 def watched(gqtf):
-    """Return the takes of an accumulator, with a listener that notes all that it is told."""
+    """Return a function that creates the `PendingTakes` of an accumulator, with a listener that records all events."""
     from gradquorum.tensorflow.callbacks.pending_takes import AbstractListener, PendingTakes
 
     class Listener(AbstractListener):
@@ -59,7 +59,7 @@ def begin(offers, num_required=1):
 
 
 def mark(token):
-    """Do what the operation does after which a round counts as delivered."""
+    """Mark the run token, as the graph does once the round is delivered."""
     from gradquorum.tensorflow.callbacks import run_finalizers
 
     token[0] = run_finalizers._MARKED
@@ -70,14 +70,14 @@ def offer(acc, value):
 
 
 @pytest.mark.parametrize("is_marked", [True, False])
-def test_round_that_was_read_is_delivered_if_its_line_is_marked(acc, offers, is_marked):
+def test_round_counts_as_delivered_only_if_its_token_is_marked(acc, offers, is_marked):
     number, token = begin(offers)
     offer(acc, 5.0)
     assert offers.listener.wake.acquire(timeout=TIMEOUT)
     assert offers.read(number).values.tolist() == [[5.0]]
     if is_marked:
         mark(token)
-    token = None  # released
+    token = None  # Release the token.
     wait_until(lambda: offers.listener.all_gone == [number])
     offer(acc, 6.0)
     assert acc.take_grad(1, timeout=TIMEOUT).values.tolist() == [[6.0 if is_marked else 5.0]]
@@ -85,7 +85,7 @@ def test_round_that_was_read_is_delivered_if_its_line_is_marked(acc, offers, is_
 
 
 @pytest.mark.no_ray
-def test_round_is_announced_read_and_delivered(acc, offers):
+def test_listener_is_notified_of_completion_delivery_and_release(acc, offers):
     number, token = begin(offers)
     assert not offers.has_ended(number)
     offer(acc, 5.0)
@@ -94,14 +94,14 @@ def test_round_is_announced_read_and_delivered(acc, offers):
     assert offers.read(number).values.tolist() == [[5.0]]
     assert (offers.listener.all_ended, offers.listener.all_gone) == ([number], [])
     mark(token)
-    wait_until(lambda: offers.listener.all_delivered == [number])  # before the line is cut
+    wait_until(lambda: offers.listener.all_delivered == [number])  # The token is not released yet.
     assert not round_of(acc).num_in_flight
-    token = None  # released
+    token = None  # Release the token.
     wait_until(lambda: offers.listener.all_gone == [number])
     assert acc.num_undelivered == 0
 
 
-def test_take_that_is_interrupted_while_it_waits_leaves_the_queue(acc, offers):
+def test_interrupted_waiting_take_leaves_the_queue(acc, offers):
     number, token = begin(offers)
     del token
     offer(offers.after_cleanup(), 5.0)
@@ -110,7 +110,7 @@ def test_take_that_is_interrupted_while_it_waits_leaves_the_queue(acc, offers):
     wait_until(lambda: offers.listener.all_gone == [number])
 
 
-def test_round_of_a_take_that_is_interrupted_is_rolled_back(acc, offers):
+def test_round_of_an_interrupted_take_is_rolled_back(acc, offers):
     _, token = begin(offers)
     offer(acc, 5.0)
     assert offers.listener.wake.acquire(timeout=TIMEOUT)
@@ -120,7 +120,7 @@ def test_round_of_a_take_that_is_interrupted_is_rolled_back(acc, offers):
     assert acc.take_grad(1, timeout=TIMEOUT).values.tolist() == [[6.0]]
 
 
-def test_withdrawal_that_a_server_does_not_answer_holds_up_no_other_run(watched, monkeypatch):
+def test_cancellation_on_an_unresponsive_server_does_not_block_other_runs(watched, monkeypatch):
     from gradquorum.tensorflow.callbacks.run_finalizers import wait_for_finalizers
 
     withdrawing, go_on = threading.Event(), threading.Event()
@@ -139,13 +139,13 @@ def test_withdrawal_that_a_server_does_not_answer_holds_up_no_other_run(watched,
     number, token = begin(offers)
     del token
     assert withdrawing.wait(TIMEOUT)
-    wait_for_finalizers()  # what each take of a session does that has a gate
+    wait_for_finalizers()  # Every take on a local accumulator in a session makes this call.
     assert not offers.listener.all_gone
     go_on.set()
     wait_until(lambda: offers.listener.all_gone == [number])
 
 
-def test_take_leaves_the_queue_though_ctrl_c_cuts_off_who_waits_for_that(acc, offers):
+def test_take_leaves_the_queue_even_if_ctrl_c_interrupts_the_cleanup_wait(acc, offers):
     came, entry = True, 0
     while came:
         _, token = begin(offers)
@@ -157,7 +157,7 @@ def test_take_leaves_the_queue_though_ctrl_c_cuts_off_who_waits_for_that(acc, of
     assert entry > 1
 
 
-def test_end_of_the_program_waits_for_the_listener(acc, offers, monkeypatch):
+def test_exit_handler_waits_for_the_listener(acc, offers, monkeypatch):
     from gradquorum.tensorflow.callbacks import pending_takes
 
     go_on, waits = threading.Event(), []
@@ -175,7 +175,7 @@ def test_end_of_the_program_waits_for_the_listener(acc, offers, monkeypatch):
     del token
 
 
-def test_takes_are_in_line_in_the_order_in_which_they_began(acc, offers):
+def test_takes_are_served_in_fifo_order(acc, offers):
     (first, _token), (second, _other_token) = begin(offers, 3), begin(offers, 1)
     for value in (1.0, 2.0):
         offer(acc, value)
@@ -189,7 +189,7 @@ def test_takes_are_in_line_in_the_order_in_which_they_began(acc, offers):
     assert offers.read(second).values.tolist() == [[4.0]]
 
 
-def test_end_of_the_accumulator_is_announced(acc, offers):
+def test_closing_the_accumulator_cancels_a_pending_take(acc, offers):
     number, _token = begin(offers)
     acc.close()
     wait_until(lambda: offers.has_ended(number))
@@ -197,15 +197,15 @@ def test_end_of_the_accumulator_is_announced(acc, offers):
         offers.read(number)
 
 
-def test_take_that_is_invalidgin_leaves_nothing(acc, offers):
+def test_invalid_take_leaves_no_pending_entry(acc, offers):
     with pytest.raises(gq.InvalidArgumentError):
         begin(offers, 0)
     assert not offers._takes
 
 
-def test_round_whose_delivery_could_not_be_told_is_logged(watched, run_thread, caplog, monkeypatch):
+def test_unconfirmed_delivery_is_logged(watched, run_thread, caplog, monkeypatch):
     class Broken:
-        """A target whose connection breaks when the round is on its way."""
+        """A target whose connection breaks while the round is being delivered."""
 
         def submit_take_if(self, num_required, accept):
             future = concurrent.futures.Future()

@@ -1,4 +1,4 @@
-"""Random programs give what TensorFlow's own class gives, in all three modes, to the bit."""
+"""Random programs give results that are bitwise identical to TensorFlow's, in every execution mode."""
 
 import numpy as np
 import pytest
@@ -24,7 +24,7 @@ MODES = (
     ("graph over a server", 48),
     ("stock operations", 36),
 )
-"""With the number of programs, each in several configurations."""
+"""Each mode, with its number of programs. Each program runs in several configurations."""
 
 pytestmark = [
     pytest.mark.linux,
@@ -37,7 +37,7 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def adapters(tf, gqtf, server):
-    """For each mode, what makes an adapter of a program."""
+    """Return, for each mode, a function that creates the adapter for a program."""
     facade_graphs, server_graphs = FacadeGraphs(tf, gqtf), ServerGraphs(tf, gqtf, server.address)
     return {
         "eager": lambda program: EagerFacade(tf, gqtf, program),
@@ -60,8 +60,8 @@ def test_programs_in_each_mode_are_bitwise_identical(mode, start, live, adapters
 
 
 @pytest.mark.parametrize("number", range(0, 24, 2))
-def test_whole_program_in_one_function_runs_in_the_order_it_is_written(number, tf, gqtf, live):
-    """No control dependency is added by hand, and a second trace goes on with the same accumulator."""
+def test_whole_program_in_one_tf_function_runs_in_program_order(number, tf, gqtf, live):
+    """The test adds no control dependencies, and a second trace continues with the same accumulator."""
     program, expected = live.program(number)
     good = [i for i, step in enumerate(program.steps) if "error" not in expected[i]]
 
@@ -82,7 +82,7 @@ def test_whole_program_in_one_function_runs_in_the_order_it_is_written(number, t
             return results
 
         function = tf.function(whole)
-        for again in (np.zeros(1), np.zeros(2)):  # another shape, so another trace
+        for again in (np.zeros(1), np.zeros(2)):  # A new shape forces a new trace.
             for i, (taken, count) in zip(good, function(again), strict=True):
                 assert int(count) == expected[i]["count"], program.steps[i]
                 if program.steps[i]["op"] == "take":

@@ -1,4 +1,4 @@
-"""Programs written for TensorFlow's class, run on it and, with the import changed, on ours."""
+"""Programs written for TensorFlow's accumulators behave the same with ours."""
 
 import re
 import threading
@@ -31,7 +31,7 @@ def session(tf):
         yield session
 
 
-def test_accumulators_of_one_name_and_several_dtypes(tf, classes, session):
+def test_accumulators_with_the_same_name_and_different_dtypes_are_separate(tf, classes, session):
     made = [classes.SparseConditionalAccumulator(dtype, name="Q") for dtype in (tf.float16, tf.float32, tf.float64) * 2]
     assert [acc.name for acc in made] == ["Q", "Q_1", "Q_2", "Q_3", "Q_4", "Q_5"]
     for number, acc in enumerate(made):
@@ -44,7 +44,7 @@ def test_accumulators_of_one_name_and_several_dtypes(tf, classes, session):
         assert taken.dense_shape.tolist() == [-1, 2]
 
 
-def test_forms_in_which_ids_shapes_and_steps_come(tf, classes, session):
+def test_ids_shapes_and_steps_can_be_tensors_or_python_values(tf, classes, session):
     acc = classes.SparseConditionalAccumulator(tf.float32, shape=tf.TensorShape([3, 2]))
     ids, shape = tf.constant([0, 2], tf.int32), tf.constant([3, 2], tf.int32)
     values = tf.constant([[1.0, 2.0], [3.0, 4.0]])
@@ -60,7 +60,7 @@ def test_forms_in_which_ids_shapes_and_steps_come(tf, classes, session):
     assert acc.num_accumulated(name="mine").eval() == 0
 
 
-def test_scalar_rows_and_an_empty_shape(tf, classes, session):
+def test_empty_shape_accepts_scalar_rows_and_rejects_wrong_ranks(tf, classes, session):
     acc = classes.SparseConditionalAccumulator(tf.float32, shape=[])
     wrong_ids = "Input indices should be vector but received shape: "
     for ids, values, words in (
@@ -76,7 +76,7 @@ def test_scalar_rows_and_an_empty_shape(tf, classes, session):
     assert session.run(acc.take_grad(2)).values.tolist() == [1.5]
 
 
-def test_rows_are_bound_by_the_round_until_it_is_taken(tf, classes, session):
+def test_first_gradient_determines_the_row_shape_until_the_next_take(tf, classes, session):
     acc = classes.SparseConditionalAccumulator(tf.float32, shape=[2, 2, None])
 
     def refused(words, shape, ids=(0,), step=0, **options):
@@ -96,7 +96,7 @@ def test_rows_are_bound_by_the_round_until_it_is_taken(tf, classes, session):
     refused("Shape mismatch: expected values dim 3 to be 3, got 2", (1, 2, 2, 2), step=1)
 
 
-def test_ten_takes_wait_and_are_served_one_gradient_each(tf, classes, session, run_thread):
+def test_ten_concurrent_takes_get_one_gradient_each(tf, classes, session, run_thread):
     acc = classes.SparseConditionalAccumulator(tf.float32)
     applies = [acc.apply_grad([1], [[float(step)]], local_step=step) for step in range(10)]
     take = acc.take_grad(1)
@@ -106,8 +106,8 @@ def test_ten_takes_wait_and_are_served_one_gradient_each(tf, classes, session, r
     assert sorted(float(call.result().values[0, 0]) for call in calls) == list(range(10))
 
 
-def test_gradient_after_the_quorum_is_stale_for_the_waiting_take(tf, classes, session, run_thread):
-    """Three workers, a quorum of two: the third is late however soon it comes."""
+def test_gradient_after_a_completed_take_is_stale(tf, classes, session, run_thread):
+    """With three workers and a quorum of two, the third gradient is stale."""
     acc = classes.SparseConditionalAccumulator(tf.float32)
     step = tf.compat.v1.placeholder(tf.int64)
     applies = [acc.apply_grad([0], [[value]], local_step=step) for value in (1.0, 3.0, 100.0)]
@@ -123,15 +123,15 @@ def test_gradient_after_the_quorum_is_stale_for_the_waiting_take(tf, classes, se
 
 
 @pytest.mark.parametrize("classes", ["tensorflow", "gradquorum"], indirect=True)
-def test_close_ends_a_waiting_take_with_this_message(tf, classes, run_thread):
+def test_closing_the_session_cancels_a_take_with_tensorflows_message(tf, classes, run_thread):
     v1 = tf.compat.v1
-    for _ in range(5):  # it may not have come to its gate when the session is closed
+    for _ in range(5):  # Retry, because the session may close before the take starts to wait.
         with v1.Graph().as_default(), v1.Session() as session:
             acc = classes.SparseConditionalAccumulator(tf.float32, shape=[1, 2, 3])
             take, count = acc.take_grad(1), acc.num_accumulated()
             taking = run_thread(session.run, take)
             started = threading.Event()
-            started.wait(0.3)  # TensorFlow has nothing that tells when a take waits
+            started.wait(0.3)  # TensorFlow cannot report whether a take is waiting.
             session.run(count)
             session.close()
             error = taking.error()
@@ -141,7 +141,7 @@ def test_close_ends_a_waiting_take_with_this_message(tf, classes, run_thread):
     raise AssertionError(f"{error.message} within {TIMEOUT} s")
 
 
-def test_operations_in_a_conditional_and_in_a_loop(tf, classes, session):
+def test_apply_grad_works_in_cond_and_while_loop(tf, classes, session):
     v1 = tf.compat.v1
     acc = classes.SparseConditionalAccumulator(tf.float32)
 
@@ -149,7 +149,7 @@ def test_operations_in_a_conditional_and_in_a_loop(tf, classes, session):
         with tf.control_dependencies([acc.apply_grad([1], [[2.0]])]):
             return number + 1
 
-    v1.disable_control_flow_v2()  # a reference cannot pass into a function, here as there
+    v1.disable_control_flow_v2()  # Neither implementation can pass a reference into a function.
     try:
         assert session.run(v1.while_loop(lambda number: number < 3, offer, [tf.constant(0)])) == 3
         session.run(v1.cond(tf.constant(True), lambda: offer(tf.constant(0)), lambda: tf.constant(0)))
@@ -158,8 +158,8 @@ def test_operations_in_a_conditional_and_in_a_loop(tf, classes, session):
     assert acc.num_accumulated().eval() == 4
 
 
-def test_variables_of_tensorflow_1_as_dtype_and_as_values(tf, gqtf, in_graph):
-    """Such a variable's dtype is a reference, `float32_ref`."""
+def test_reference_variables_are_accepted_as_dtype_and_values(tf, gqtf, in_graph):
+    """A reference variable has the dtype `float32_ref`."""
     v1 = tf.compat.v1
     taken = []
     for classes in (v1, gqtf):
@@ -186,26 +186,26 @@ def test_variables_of_tensorflow_1_as_dtype_and_as_values(tf, gqtf, in_graph):
         ([-1, 2], ValueError, "Error converting shape to a TensorShape: Dimension -1 must be >= 0."),
     ],
 )
-def test_shape_that_is_none_is_rejected(classes, session, shape, kind, words):
+def test_invalid_shape_is_rejected(classes, session, shape, kind, words):
     for name in ("SparseConditionalAccumulator", "ConditionalAccumulator"):
         with pytest.raises(kind, match=re.escape(words)):
             getattr(classes, name)("float32", shape=shape)
 
 
-def test_shape_of_one_dimension_as_a_number(tf, classes, session):
+def test_integer_shape_means_one_dimension(tf, classes, session):
     acc = classes.SparseConditionalAccumulator(tf.float32, shape=3)
     with pytest.raises(tf.errors.InvalidArgumentError, match="index is 3 exceeded 3"):
         acc.apply_grad([3], [1.0]).run()
 
 
-def test_empty_shared_name_is_none(tf, classes, session):
+def test_empty_shared_name_is_not_shared(tf, classes, session):
     one, other = (classes.SparseConditionalAccumulator(tf.float32, shared_name="") for _ in range(2))
     one.apply_grad([1], [[1.0]]).run()
     assert (one.num_accumulated().eval(), other.num_accumulated().eval()) == (1, 0)
 
 
 @pytest.mark.parametrize("kind", ["SparseConditionalAccumulator", "ConditionalAccumulator"])
-def test_numbers_that_are_known_to_be_no_scalars_are_rejected_when_the_graph_is_built(tf, classes, session, kind):
+def test_non_scalar_arguments_are_rejected_when_the_graph_is_built(tf, classes, session, kind):
     acc = getattr(classes, kind)(tf.float32)
     gradient = ([1], [[1.0]]) if kind.startswith("Sparse") else ([1.0],)
     for build in (
@@ -217,7 +217,7 @@ def test_numbers_that_are_known_to_be_no_scalars_are_rejected_when_the_graph_is_
             build()
 
 
-def test_table_without_rows_or_without_columns(tf, classes, session):
+def test_table_can_have_zero_rows_or_zero_columns(tf, classes, session):
     for shape, ids in (([0, 2], []), ([5, 0], [3])):
         acc = classes.SparseConditionalAccumulator(tf.float32, shape=shape)
         acc.apply_grad(np.array(ids, np.int64), np.zeros((len(ids), shape[1]), np.float32)).run()
@@ -233,8 +233,8 @@ def test_no_gradient_flows_through_an_accumulator(tf, classes, session):
     assert tf.gradients(tf.reduce_sum(taken.values), variable) == [None]
 
 
-def test_optimizer_of_replicas_with_its_accumulators_changed(tf, classes, monkeypatch):
-    """`SyncReplicasOptimizer` makes one for each variable, of both kinds, and takes in a thread of its own."""
+def test_tensorflows_sync_replicas_optimizer_trains_with_these_accumulators(tf, classes, monkeypatch):
+    """`SyncReplicasOptimizer` creates a sparse or dense accumulator per variable, and takes in its own thread."""
     from tensorflow.python.training import sync_replicas_optimizer
 
     ops = types.SimpleNamespace(**vars(sync_replicas_optimizer.data_flow_ops))
@@ -252,9 +252,9 @@ def test_optimizer_of_replicas_with_its_accumulators_changed(tf, classes, monkey
         )
         train = optimizer.minimize(loss, global_step=step)
         hooks = [optimizer.make_session_run_hook(is_chief=True, num_tokens=2)]
-        config = v1.ConfigProto(operation_timeout_in_ms=3000)  # which ends the take that waits in the end
+        config = v1.ConfigProto(operation_timeout_in_ms=3000)  # The timeout ends the last take, which is still waiting.
         with v1.train.MonitoredTrainingSession(hooks=hooks, config=config) as session:
-            for _ in range(5):  # the last one needs a token of the second round
+            for _ in range(5):  # The last run needs a token from the second round.
                 session.run(train)
             assert session.run(step) == 2
             assert session.run(table).tolist() == [[1.0, 1.0], [0.625, 0.625], [1.0, 1.0], [0.625, 0.625]]

@@ -1,4 +1,4 @@
-"""The facade's face is TensorFlow's, and only those who ask for it load TensorFlow."""
+"""Our classes have TensorFlow's signatures and properties, and an unsupported TensorFlow version is rejected."""
 
 import inspect
 import subprocess
@@ -11,21 +11,21 @@ pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::Deprec
 CLASSES = ["SparseConditionalAccumulator", "ConditionalAccumulator", "ConditionalAccumulatorBase"]
 
 
-def face_of(function):
-    """Return names, kinds and defaults of the parameters, without what types say."""
+def parameters_of(function):
+    """Return the name, kind and default of each parameter, without its annotation."""
     return [(p.name, p.kind, p.default) for p in inspect.signature(function).parameters.values()]
 
 
 @pytest.mark.parametrize("name", CLASSES)
-def test_constructor_is_tensorflows_but_for_target(tf, gqtf, name):
-    ours, theirs = face_of(getattr(gqtf, name).__init__), face_of(getattr(tf.compat.v1, name).__init__)
+def test_constructor_matches_tensorflows_except_for_target(tf, gqtf, name):
+    ours, theirs = parameters_of(getattr(gqtf, name).__init__), parameters_of(getattr(tf.compat.v1, name).__init__)
     if name != "ConditionalAccumulatorBase":
         assert ours.pop() == ("target", inspect.Parameter.KEYWORD_ONLY, None)
     assert ours == theirs
 
 
 @pytest.mark.parametrize("name", CLASSES)
-def test_methods_and_properties_are_tensorflows(tf, gqtf, name):
+def test_methods_and_properties_match_tensorflows(tf, gqtf, name):
     ours, theirs = getattr(gqtf, name), getattr(tf.compat.v1, name)
     public = {attribute for attribute in dir(theirs) if not attribute.startswith("_")}
     assert {attribute for attribute in dir(ours) if not attribute.startswith("_")} == public
@@ -33,10 +33,10 @@ def test_methods_and_properties_are_tensorflows(tf, gqtf, name):
         mine, other = inspect.getattr_static(ours, attribute), inspect.getattr_static(theirs, attribute)
         assert isinstance(mine, property) == isinstance(other, property)
         if not isinstance(other, property):
-            assert face_of(mine) == face_of(other), attribute
+            assert parameters_of(mine) == parameters_of(other), attribute
 
 
-def test_properties_in_a_graph_are_tensorflows(tf, gqtf, in_graph):
+def test_property_values_in_a_graph_match_tensorflows(tf, gqtf, in_graph):
     with in_graph.build():
         ours = gqtf.SparseConditionalAccumulator(tf.float32, shape=[5, 1], name="scope/Q")
         again = gqtf.SparseConditionalAccumulator(tf.float32, name="scope/Q")
@@ -49,7 +49,7 @@ def test_properties_in_a_graph_are_tensorflows(tf, gqtf, in_graph):
     assert ours.accumulator_ref.dtype == theirs.accumulator_ref.dtype
 
 
-def test_unsupported_tensorflow_gets_one_error_with_the_versions_that_work(tmp_path):
+def test_old_tensorflow_raises_one_error_with_the_minimum_version(tmp_path):
     (tmp_path / "tensorflow.py").write_text("__version__ = '2.14.1'")
     command = [sys.executable, "-c", "import gradquorum.tensorflow"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)

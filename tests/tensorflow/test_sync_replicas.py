@@ -1,4 +1,4 @@
-"""`SyncReplicasOptimizer`, used as programs of TensorFlow 1 use it."""
+"""`SyncReplicasOptimizer` in a single session, as TensorFlow 1 programs use it."""
 
 import inspect
 import threading
@@ -24,7 +24,10 @@ def v1(tf):
 
 @pytest.fixture
 def model(v1, gqtf):
-    """Build a table, a bias and an unused variable. A row's gradient is the number of its look-ups; the bias's, all."""
+    """Return a builder of models with a table, a bias and an unused variable.
+
+    A row's gradient is the number of lookups of that row. The bias's gradient is the total number of lookups.
+    """
 
     def build(*numbers, resource=True, kind=gqtf.SyncReplicasOptimizer, opt=None, **options):
         with v1.variable_scope("", reuse=v1.AUTO_REUSE, use_resource=resource, initializer=v1.zeros_initializer()):
@@ -41,7 +44,7 @@ def model(v1, gqtf):
 
 def monitored(v1, *hooks, **options):
     config = v1.ConfigProto(inter_op_parallelism_threads=8, use_per_session_threads=True)
-    config.operation_timeout_in_ms = 20_000  # an error, not a hang
+    config.operation_timeout_in_ms = 20_000  # The timeout turns a hang into an error.
     return v1.train.MonitoredTrainingSession(hooks=hooks, config=config, **options)
 
 
@@ -56,7 +59,7 @@ def wait_for_step(session, m, step):
         assert time.monotonic() < deadline
 
 
-def test_signatures_are_tensorflows(tf, gqtf):
+def test_signatures_match_tensorflows(tf, gqtf):
     ours, theirs = gqtf.SyncReplicasOptimizer, tf.compat.v1.train.SyncReplicasOptimizer
     names = {name for name in dir(theirs) if not name.startswith("_")}
     assert {name for name in dir(ours) if not name.startswith("_")} == names
@@ -67,7 +70,7 @@ def test_signatures_are_tensorflows(tf, gqtf):
 
 
 @pytest.mark.parametrize("resource", [True, False])
-def test_update_is_the_mean_also_for_repeated_and_unsorted_ids(v1, model, resource):
+def test_update_is_the_mean_for_repeated_and_unsorted_ids(v1, model, resource):
     m = model(2, resource=resource)
     with monitored(v1, m.sync.make_session_run_hook(True, num_tokens=0)) as session:
         assert in_threads(lambda ids: session.run(m.train, {m.ids: ids}), [[2, 0, 2], [0, 1]]) == [1, 1]
@@ -75,13 +78,13 @@ def test_update_is_the_mean_also_for_repeated_and_unsorted_ids(v1, model, resour
         assert session.run([m.bias, m.unused, m.step]) == [-2.5, 0, 1]
 
 
-def test_example_of_the_page_prints_what_it_says(tf, capsys):
+def test_example_in_the_manual_prints_the_documented_output(tf, capsys):
     code = block("tf-optimizer")
     exec(code, {})
     assert f"# {capsys.readouterr().out}" in code
 
 
-def test_tensorflows_own_moves_the_table_wrongly(v1, model):
+def test_tensorflows_optimizer_is_wrong_for_repeated_and_unsorted_ids(v1, model):
     m = model(2, kind=v1.train.SyncReplicasOptimizer)
     first_tokens = m.sync.get_init_tokens_op()
     with v1.Session() as session:
@@ -93,7 +96,7 @@ def test_tensorflows_own_moves_the_table_wrongly(v1, model):
         np.testing.assert_array_equal(session.run(m.table), [-2, -1, -2])
 
 
-def test_late_backup_with_its_own_optimizer_is_dropped_and_counts_in_the_next_round(v1, model):
+def test_late_backup_gradient_is_dropped_and_later_ones_count(v1, model):
     first, second, backup = replicas = [model(2, 3) for _ in range(3)]
     hooks = [m.sync.make_session_run_hook(m is first) for m in replicas]
     with monitored(v1, *reversed(hooks)) as session:
@@ -107,7 +110,7 @@ def test_late_backup_with_its_own_optimizer_is_dropped_and_counts_in_the_next_ro
         np.testing.assert_array_equal(session.run(first.table), [-1, -1, -1])
 
 
-def test_slow_thread_on_a_shared_operation_does_not_pass_for_fresh(v1, gqtf):
+def test_gradient_of_a_slow_thread_on_a_shared_train_op_is_stale(v1, gqtf):
     started, go_on = threading.Event(), threading.Event()
 
     def compute(value):
@@ -141,7 +144,7 @@ def test_threads_train_until_a_hook_stops_them_and_the_session_ends_cleanly(v1, 
         try:
             while not session.should_stop():
                 session.run(m.train, {m.ids: [0] * (index + 1)})
-        except RuntimeError as error:  # another thread has stopped the session between the two lines
+        except RuntimeError as error:  # Another thread stopped the session between `should_stop` and `run`.
             if "after should_stop" not in str(error):
                 raise
 
@@ -150,7 +153,7 @@ def test_threads_train_until_a_hook_stops_them_and_the_session_ends_cleanly(v1, 
     table, bias, step = final.final_ops_values
     assert step >= 30
     assert step <= -bias <= total * step
-    assert table[0] == pytest.approx(bias)  # both variables got the gradients of the same runs
+    assert table[0] == pytest.approx(bias)  # Both variables got the gradients of the same runs.
     left = {thread.name for thread in set(threading.enumerate()) - before}
     assert left <= {"gradquorum-run finalizers", "gradquorum-watchdog"}  # A process has one of each.
 
@@ -175,7 +178,7 @@ def test_stop_releases_a_replica_whose_round_will_not_fill(v1, model):
 
 @pytest.mark.parametrize("resource", [True, False])
 def test_averages_are_up_to_date_when_a_step_returns(v1, model, resource, request):
-    if not resource:  # TensorFlow 2's control flow cannot initialize the average of a reference variable
+    if not resource:  # TensorFlow 2's control flow cannot initialize the average of a reference variable.
         v1.disable_control_flow_v2()
         request.addfinalizer(v1.enable_control_flow_v2)
     averages = v1.train.ExponentialMovingAverage(0.5)
@@ -217,16 +220,16 @@ def test_program_without_the_hook_trains_and_joins_its_threads(v1, model):
         np.testing.assert_array_equal(session.run(m.table), [-1, -1, -2])
 
 
-def test_control_dependencies_belong_to_the_replica_not_to_the_chief(v1, model):
+def test_control_dependencies_run_in_the_replica_and_not_in_the_chief(v1, model):
     fed, seen = v1.placeholder(v1.float32, []), v1.Variable(0.0, trainable=False)
-    with v1.control_dependencies([seen.assign_add(fed)]):  # as for batch normalization
+    with v1.control_dependencies([seen.assign_add(fed)]):  # Batch normalization does this.
         m = model(1)
     with monitored(v1, m.sync.make_session_run_hook(True, 0)) as session:
         assert session.run(m.train, {m.ids: [0], fed: 5}) == 1
         assert session.run(seen) == 5
 
 
-def test_run_that_fails_counts_for_nothing(v1, model):
+def test_failed_step_contributes_no_gradient(v1, model):
     m = model(1)
     with monitored(v1, m.sync.make_session_run_hook(True, 0)) as session:
         with pytest.raises(v1.errors.InvalidArgumentError):
@@ -235,7 +238,7 @@ def test_run_that_fails_counts_for_nothing(v1, model):
         assert session.run([m.bias, m.step]) == [-1, 1]
 
 
-def test_error_of_the_update_reaches_the_replica(v1, model):
+def test_update_error_is_raised_in_the_replica(v1, model):
     m = model(1, opt=v1.train.GradientDescentOptimizer(v1.placeholder(v1.float32, [], "rate")))
     with (
         pytest.raises(v1.errors.InvalidArgumentError, match="rate"),
@@ -252,7 +255,7 @@ def test_replica_with_a_session_of_its_own_is_rejected(v1, model):
         monitored(v1, m.sync.make_session_run_hook(False), is_chief=False, max_wait_secs=1)
 
 
-def test_invalid_arguments_are_rejected_and_leave_the_graph_alone(v1, gqtf, model):
+def test_invalid_arguments_are_rejected_and_leave_the_graph_unchanged(v1, gqtf, model):
     m = model(3, 1)
     sgd, one = v1.train.GradientDescentOptimizer(1.0), v1.constant(1.0)
     sync = gqtf.SyncReplicasOptimizer(sgd, 2)

@@ -1,4 +1,7 @@
-"""What lies behind the gate: blocks by ticket, kept exactly as long as a take may ask for them."""
+"""`TicketStore` holds each gradient under its ticket for exactly as long as a take may need it.
+
+See `gradquorum.tensorflow.session.tickets` for the terms *gate*, *ticket* and *run token*.
+"""
 
 import gc
 import threading
@@ -23,7 +26,7 @@ def store(gqtf):
 
 
 def offer(store, value, gate=GATE):
-    """Offer a gradient that its gate has let pass, and return its ticket."""
+    """Store a gradient as if its gate had accepted it, and return its ticket."""
     offered = store.offer(gate, np.array([1]), np.float32([[value]]), None, 0)
     assert offered.row.shape == (1, 1)
     store.arrive(gate, offered.ticket, seems_counted=True)
@@ -31,7 +34,7 @@ def offer(store, value, gate=GATE):
 
 
 class Take:
-    """A take, at whose gate there are what tickets one says."""
+    """A simulated take. The test chooses the tickets that its gate returns."""
 
     def __init__(self, store, gate=GATE, num_required=1):
         self._store, self._gate = store, gate
@@ -41,7 +44,7 @@ class Take:
         return self._store.merge_take(self._gate, self.number, np.array(tickets, np.int64))[1].tolist()
 
     def mark(self):
-        """Do what the operation does after which a round counts as delivered."""
+        """Mark the run token, as the graph does once the round is delivered."""
         from gradquorum.tensorflow.callbacks import run_finalizers
 
         self._token[0] = run_finalizers._MARKED
@@ -50,7 +53,7 @@ class Take:
         self._token = None
 
     def fetch(self, *tickets):
-        """Return the result; the run has ended well."""
+        """Merge the tickets, end the run successfully, and return the result."""
         result = self.merge(*tickets)
         self.mark()
         self.cut()
@@ -62,7 +65,7 @@ def test_take_merges_exactly_its_tickets(store):
     assert Take(store).fetch(one, three) == [[3.0]]
 
 
-def test_gradient_that_was_dropped_while_nobody_took_is_forgotten_at_once(store):
+def test_dropped_gradient_is_freed_immediately_if_no_take_is_running(store):
     offer(store, 1.0)
     stale = store.offer(GATE, np.array([1]), np.float32([[7.0]]), None, 0)
     store.arrive(GATE, stale.ticket, seems_counted=False)
@@ -70,8 +73,8 @@ def test_gradient_that_was_dropped_while_nobody_took_is_forgotten_at_once(store)
 
 
 @pytest.mark.parametrize("began", ["before", "meanwhile"])
-def test_gradient_that_a_take_may_have_got_is_not_forgotten(store, began):
-    """The count was no higher afterwards, perhaps because a take has emptied the gate."""
+def test_gradient_is_kept_if_a_concurrent_take_may_need_it(store, began):
+    """The gate's count did not increase, but the reason may be that a take emptied the gate."""
     take = Take(store) if began == "before" else None
     offered = store.offer(GATE, np.array([1]), np.float32([[7.0]]), None, 0)
     take = take or Take(store)
@@ -80,17 +83,17 @@ def test_gradient_that_a_take_may_have_got_is_not_forgotten(store, began):
     assert store.num_held == 0
 
 
-def test_stale_gradient_is_forgotten_with_the_first_take_that_began_afterwards(store):
+def test_stale_gradient_is_freed_by_the_first_take_that_starts_after_it(store):
     waiting = Take(store)
     offer(store, 100.0)
     assert waiting.fetch(offer(store, 1.0)) == [[1.0]]
-    assert store.num_held == 1  # for all that is known it came after that take
+    assert store.num_held == 1  # The stale gradient might have arrived after that take.
     assert Take(store).fetch(offer(store, 2.0)) == [[2.0]]
     assert store.num_held == 0
 
 
-def test_gradient_of_a_take_that_is_late_is_still_there(store):
-    """The gate has served it, and many other takes come here first."""
+def test_gradient_is_kept_for_a_slow_take(store):
+    """The gate has served the take, but many other takes reach the store first."""
     late, ticket = Take(store), offer(store, 7.0)
     for _ in range(100):
         assert Take(store).fetch(offer(store, 1.0)) == [[1.0]]
@@ -98,7 +101,7 @@ def test_gradient_of_a_take_that_is_late_is_still_there(store):
     assert store.num_held == 0
 
 
-def test_takes_that_are_interrupted_keep_no_gradient_forever(store):
+def test_interrupted_take_does_not_leak_gradients(store):
     waiting = Take(store)
     offer(store, 100.0)
     assert Take(store).fetch(offer(store, 1.0)) == [[1.0]]
@@ -107,28 +110,28 @@ def test_takes_that_are_interrupted_keep_no_gradient_forever(store):
     assert store.num_held == 0
 
 
-def test_takes_of_another_session_do_not_count(store):
+def test_takes_in_another_session_do_not_free_a_gradient(store):
     mine = offer(store, 7.0)
     for _ in range(3):
         Take(store, gate=2).fetch(offer(store, 1.0, gate=2))
     assert Take(store).fetch(mine) == [[7.0]]
 
 
-def test_rejected_gradients_are_forgotten_too(store):
+def test_rejected_gradient_is_freed_after_its_run_ends(store):
     offered = store.offer(GATE, np.array([1]), np.float32([[7.0]]), None, 0)
     Take(store).fetch(offer(store, 1.0))
-    assert store.num_held == 1  # it may still be on its way
+    assert store.num_held == 1  # The gradient may still be on its way to the gate.
     del offered
     Take(store).fetch(offer(store, 1.0))
     assert store.num_held == 0
 
 
-def test_ticket_that_is_not_here_is_an_error_and_no_wrong_mean(store):
+def test_unknown_ticket_raises_instead_of_giving_a_wrong_mean(store):
     with pytest.raises(RuntimeError, match="1 of 2 gradients are missing from this process"):
         Take(store).fetch(offer(store, 1.0), 2**60)
 
 
-def test_rounds_of_interrupted_takes_are_what_the_next_takes_get_oldest_first(store):
+def test_rounds_of_interrupted_takes_go_to_the_next_takes_oldest_first(store):
     takes = [Take(store) for _ in range(3)]
     for value, take in enumerate(takes):
         take.merge(offer(store, float(value)))
@@ -142,7 +145,7 @@ def test_rounds_of_interrupted_takes_are_what_the_next_takes_get_oldest_first(st
     assert not Take(store).has_round
 
 
-def test_round_whose_take_was_marked_does_not_come_again(store):
+def test_round_is_not_delivered_again_after_its_token_is_marked(store):
     take = Take(store)
     take.merge(offer(store, 1.0))
     take.mark()
@@ -150,7 +153,7 @@ def test_round_whose_take_was_marked_does_not_come_again(store):
     assert not Take(store).has_round
 
 
-def test_takes_that_begin_at_once_do_not_both_get_a_round(store):
+def test_rolled_back_round_goes_to_only_one_of_two_concurrent_takes(store):
     cut = Take(store)
     cut.merge(offer(store, 1.0))
     cut.cut()
@@ -158,7 +161,7 @@ def test_takes_that_begin_at_once_do_not_both_get_a_round(store):
     assert [take.has_round for take in takes] == [True, False]
 
 
-def test_round_that_came_back_is_what_a_waiting_take_gets_too(store):
+def test_rolled_back_round_goes_to_a_take_that_is_already_waiting(store):
     cut, waiting = Take(store), Take(store)
     cut.merge(offer(store, 1.0))
     cut.cut()
@@ -166,7 +169,7 @@ def test_round_that_came_back_is_what_a_waiting_take_gets_too(store):
     assert Take(store).fetch() == [[2.0]]
 
 
-def test_round_whose_merge_failed_is_kept(store, monkeypatch):
+def test_round_is_kept_if_its_merge_fails(store, monkeypatch):
     def failing(*_):
         raise MemoryError("injected")
 
@@ -179,11 +182,11 @@ def test_round_whose_merge_failed_is_kept(store, monkeypatch):
     assert Take(store).fetch() == [[7.0]]
 
 
-def test_token_that_is_released_while_the_store_is_at_work_is_no_deadlock(store):
+def test_releasing_a_token_under_the_stores_lock_does_not_deadlock(store):
     take = Take(store)
     take.merge(offer(store, 7.0))
     with store._lock:
-        take.cut()  # in the thread that holds the lock
+        take.cut()  # This thread holds the lock.
         cutting = threading.Thread(target=Take.cut, args=(take,))
         cutting.start()
         cutting.join(10)
@@ -192,7 +195,7 @@ def test_token_that_is_released_while_the_store_is_at_work_is_no_deadlock(store)
 
 
 @pytest.mark.usefixtures("gqtf")
-def test_ctrl_c_while_waiting_for_finalizers_holds_up_nobody(run_thread):
+def test_ctrl_c_while_waiting_for_finalizers_does_not_block_other_threads(run_thread):
     from gradquorum.tensorflow.callbacks.run_finalizers import wait_for_finalizers
 
     entry = 0
@@ -207,7 +210,7 @@ def test_store_does_not_outlive_its_owner(gqtf):
 
     store = TicketStore(gq.SparseSpec("float32", (None, 1)))
     reference, take, _ = weakref.ref(store), Take(store), offer(store, 1.0)
-    assert store.num_held == 1  # and the line of its gradient is cut
+    assert store.num_held == 1  # The gradient's run token has been released.
     take._store = store = None
     gc.collect()
     assert reference() is None

@@ -1,4 +1,4 @@
-"""The examples of training run, and end better than they began."""
+"""The training examples run and reduce their error."""
 
 import re
 import subprocess
@@ -15,7 +15,7 @@ EXAMPLE = Path(__file__).parents[2] / "examples" / "matrix_factorisation.py"
 
 @pytest.mark.slow
 @pytest.mark.linux
-def test_matrix_factorization_learns_the_same_on_any_number_of_workers():
+def test_matrix_factorization_learns_identically_with_one_and_four_workers():
     one, four = (
         subprocess.run([*STRICT_PYTHON, EXAMPLE, *arguments], capture_output=True, text=True, timeout=100)
         for arguments in (["1"], [])
@@ -24,12 +24,12 @@ def test_matrix_factorization_learns_the_same_on_any_number_of_workers():
     assert one.stdout == four.stdout
     errors = [float(error) for error in re.findall(r"^epoch \d: error (\S+)$", four.stdout, re.MULTILINE)]
     assert len(errors) == 5
-    assert errors[-1] < 0.2 < errors[0]  # the noise is 0.1
+    assert errors[-1] < 0.2 < errors[0]  # The noise in the data is 0.1.
 
 
 @pytest.mark.slow
 @pytest.mark.linux
-def test_example_of_the_documentation_does_what_it_says(tmp_path):
+def test_backup_workers_example_learns(tmp_path):
     code = block("backups")
     check = """
     guess = table @ params.export("item").T
@@ -42,6 +42,6 @@ def test_example_of_the_documentation_does_what_it_says(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.linux
-def test_example_of_the_documentation_resumes_after_a_kill(tmp_path):
+def test_backup_workers_example_resumes_after_a_kill(tmp_path):
     (tmp_path / "program.py").write_text(block("backups"))
     assert steps_after_kill("program.py", tmp_path, 120) == list(range(100, 200))

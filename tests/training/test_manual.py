@@ -1,4 +1,4 @@
-"""The pieces of programs on the pages about backup workers and servers, each with the rest of a program around it."""
+"""The manual's snippets about backup workers and servers, each embedded in a complete program."""
 
 import contextlib
 import tempfile
@@ -13,7 +13,7 @@ from tests.manual import block
 from tests.support import TIMEOUT
 
 
-def test_workers_that_have_left_are_started_again():
+def test_restart_snippet_restarts_a_worker_that_left():
     group = gq.AccumulatorGroup({"bias": gq.DenseSpec("float32", (1,))}, expected_workers=4, max_per_worker=1)
     started = []
 
@@ -37,7 +37,7 @@ def test_workers_that_have_left_are_started_again():
 
 
 @pytest.mark.linux
-def test_old_round_is_ended_if_there_is_one():
+def test_cleanup_snippet_closes_the_old_accumulator_if_it_exists():
     with gq.Server() as server:
         names = {"gq": gq, "contextlib": contextlib, "address": server.address}
         exec(block("backups-end-old-round"), names)
@@ -71,7 +71,7 @@ def test_chief_and_workers_train_a_shared_table_on_a_server():
         assert [one.result() for one in works] == [None] * 3
 
     chief, attached = {}, threading.Barrier(4)
-    with tempfile.TemporaryDirectory() as folder:  # short, as the path of a socket must be
+    with tempfile.TemporaryDirectory() as folder:  # A socket's path must be short, so `tmp_path` is not used.
         server, client = (code.replace("/tmp/my-run", folder) for code in (block("server"), block("server-client")))
         exec(server, {"input": train})
     np.testing.assert_allclose(chief["table"][[3, 4, 5], 0], [1 - 0.9**100, 0, 1 - 0.9**100], rtol=1e-5)

@@ -1,4 +1,4 @@
-"""What `SyncReplicas` does with a merged gradient: torch optimizers and optax transformations."""
+"""How `SyncReplicas` passes a merged gradient to PyTorch optimizers and optax transformations."""
 
 import sys
 from typing import NamedTuple
@@ -24,7 +24,7 @@ def two_members(dtype="float32"):
 
 
 def make_round(sync, gradients):
-    """Let each worker apply its gradient, and the chief make a round."""
+    """Apply one gradient per worker, and run one step of the chief."""
     for index, gradient in enumerate(gradients):
         with sync.worker(index) as worker:
             worker.begin(timeout=TIMEOUT)
@@ -33,7 +33,7 @@ def make_round(sync, gradients):
 
 
 def gradients_of_step(step, dtype=np.float32):
-    """Return what two workers offer: unsorted ids, with repeats; row 5 is never touched."""
+    """Return the gradients of two workers. Ids are unsorted and repeated, and row 5 is never touched."""
     rng = np.random.default_rng(step)
     return [
         {
@@ -57,7 +57,7 @@ def dense_mean(gradients):
 
 
 class Transformation(NamedTuple):
-    """What an optax transformation looks like: gradient descent with momentum, over a dict or one array."""
+    """A stand-in for an optax transformation."""
 
     init: object
     update: object
@@ -77,7 +77,7 @@ def momentum(rate=0.1, decay=0.9):
     return Transformation(lambda params: over(np.zeros_like, params), update)
 
 
-def test_transformation_changes_numpy_arrays_in_place_where_workers_read_them():
+def test_transformation_updates_numpy_parameters_in_place():
     emb, bias = np.ones((6, 2), np.float32), np.zeros(2, np.float32)
     expected = {"emb": emb.astype(np.float64), "bias": bias.astype(np.float64)}
     velocity = {"emb": 0.0, "bias": 0.0}
@@ -96,7 +96,7 @@ def test_transformation_changes_numpy_arrays_in_place_where_workers_read_them():
     np.testing.assert_array_equal(emb[5], 1.0)
 
 
-def test_transformation_of_an_accumulator_has_one_array():
+def test_transformation_updates_a_single_array_for_an_accumulator():
     table = np.zeros((3, 1), np.float64)
     acc = gq.SparseConditionalAccumulator("float64", (3, 1), expected_workers=1, max_per_worker=1)
     with gq.SyncReplicas(acc, 1, num_workers=1, update=momentum(), params=table) as sync:
@@ -105,7 +105,7 @@ def test_transformation_of_an_accumulator_has_one_array():
     np.testing.assert_allclose(table, [[0], [0], [-1]])
 
 
-def test_transformation_never_sees_parameters_that_change_under_it():
+def test_parameters_passed_to_a_transformation_are_not_mutated_later():
     seen = []
 
     def update(gradients, state, params):
@@ -135,13 +135,13 @@ def test_transformation_never_sees_parameters_that_change_under_it():
         ({"emb": np.zeros((6, 2))}, "got shape (6, 2) of float64"),
     ],
 )
-def test_parameters_that_do_not_fit_are_rejected(params, words):
+def test_mismatched_parameters_are_rejected(params, words):
     with pytest.raises(gq.InvalidArgumentError) as caught:
         gq.SyncReplicas(two_members(), 2, num_workers=2, update=momentum(), params=params)
     assert words in str(caught.value)
 
 
-def test_ids_beyond_the_parameter_are_rejected_where_the_accumulator_did_not_know_its_rows():
+def test_out_of_range_ids_are_rejected_if_the_accumulator_has_no_shape():
     table = np.zeros((3, 1), np.float32)
     acc = gq.SparseConditionalAccumulator("float32", expected_workers=1, max_per_worker=1)
     sync = gq.SyncReplicas(acc, 1, num_workers=1, update=momentum(), params=table)
@@ -159,7 +159,7 @@ UNDECLARED = {
 
 
 @pytest.mark.parametrize("name", UNDECLARED)
-def test_member_of_undeclared_shape_that_nobody_touched_stays_as_it_is(name):
+def test_untouched_member_with_an_undeclared_shape_is_unchanged(name):
     spec, shape = UNDECLARED[name]
     params = {"bias": np.zeros(2, np.float32), "other": np.ones(shape, np.float32)}
     group = group_of(bias=gq.DenseSpec("float32", (2,)), other=spec)
@@ -186,9 +186,9 @@ def torch_model(torch, dtype=None):
 
 
 @pytest.mark.frameworks
-@pytest.mark.filterwarnings("ignore:Sparse invariant checks:UserWarning")  # torch's Adagrad makes one itself
+@pytest.mark.filterwarnings("ignore:Sparse invariant checks:UserWarning")  # PyTorch's own Adagrad warns.
 @pytest.mark.parametrize("kind", ["SGD", "Adagrad"])
-def test_torch_optimizer_does_what_it_does_with_the_gradients_of_one_process(torch, kind):
+def test_torch_optimizer_matches_single_process_training(torch, kind):
     def optimizer_of(model):
         return getattr(torch.optim, kind)(model.named_parameters(), lr=0.1)
 
@@ -244,7 +244,7 @@ def test_torch_sparse_adam_trains_one_table_of_an_accumulator(torch):
         gradients = []
         for ids in ([1, 3], [3, 5]):
             loss = embedding(torch.tensor(ids)).sum()
-            gradients.append(torch.autograd.grad(loss, embedding.weight)[0])  # a sparse tensor, as it is
+            gradients.append(torch.autograd.grad(loss, embedding.weight)[0])  # This gradient is a sparse tensor.
         make_round(sync, gradients)
     changed = (embedding.weight != before).any(dim=1)
     assert changed.tolist() == [False, True, False, True, False, True]
@@ -252,7 +252,7 @@ def test_torch_sparse_adam_trains_one_table_of_an_accumulator(torch):
 
 @pytest.mark.frameworks
 @pytest.mark.parametrize("name", UNDECLARED)
-def test_torch_member_of_undeclared_shape_that_nobody_touched_stays_as_it_is(torch, name):
+def test_untouched_torch_member_with_an_undeclared_shape_is_unchanged(torch, name):
     import gradquorum.torch as gqt
 
     spec, shape = UNDECLARED[name]
@@ -264,7 +264,7 @@ def test_torch_member_of_undeclared_shape_that_nobody_touched_stays_as_it_is(tor
     assert model["bias"].tolist() == pytest.approx([-0.1, -0.1])
     group = group_of(bias=gq.DenseSpec("float32", (2,)), other=spec)
     group.apply({"bias": np.ones(2, np.float32)}, worker=0)
-    gqt.assign_grads(dict(model), dict(group.take(1)))  # which no longer says that all left it out
+    gqt.assign_grads(dict(model), dict(group.take(1)))  # A plain dict does not record which members were omitted.
     grad = model["other"].grad
     assert grad is None or (grad.shape == shape and not grad._nnz())
 
@@ -279,7 +279,7 @@ def test_torch_bfloat16_parameters_are_updated(torch):
 
 
 @pytest.mark.frameworks
-def test_torch_optimizer_that_does_not_fit_is_rejected(torch):
+def test_mismatched_torch_optimizer_is_rejected(torch):
     model = torch_model(torch)
 
     def refused(update, group=None, **options):
@@ -298,7 +298,7 @@ def test_torch_optimizer_that_does_not_fit_is_rejected(torch):
 
 
 @pytest.mark.frameworks
-def test_torch_is_never_given_ids_beyond_its_parameter(torch):
+def test_out_of_range_ids_are_rejected_before_they_reach_torch(torch):
     parameter = torch.nn.Parameter(torch.zeros(3, 1))
     acc = gq.SparseConditionalAccumulator("float32", expected_workers=1, max_per_worker=1)
     sync = gq.SyncReplicas(acc, 1, num_workers=1, update=torch.optim.SGD([parameter], lr=1.0))
@@ -306,7 +306,7 @@ def test_torch_is_never_given_ids_beyond_its_parameter(torch):
         make_round(sync, [([2**40], np.ones((1, 1), np.float32))])
 
 
-def test_framework_is_not_loaded_by_its_recognition():
+def test_detecting_the_type_of_update_imports_no_framework():
     loaded = {"torch", "optax", "jax"} & set(sys.modules)
     gq.SyncReplicas(two_members(), 2, num_workers=2, update=print)
     assert {"torch", "optax", "jax"} & set(sys.modules) == loaded
@@ -317,7 +317,7 @@ def test_framework_is_not_loaded_by_its_recognition():
 
 @pytest.mark.frameworks
 @pytest.mark.parametrize("kind", ["numpy", "jax"])
-def test_optax_does_what_it_does_with_the_gradients_of_one_process(kind):
+def test_optax_matches_single_process_training(kind):
     optax = pytest.importorskip("optax")
     jnp = pytest.importorskip("jax.numpy")
     asarray = np.array if kind == "numpy" else jnp.asarray
@@ -341,7 +341,7 @@ def test_optax_does_what_it_does_with_the_gradients_of_one_process(kind):
 
 
 @pytest.mark.frameworks
-def test_torch_optimizer_of_other_parameters_is_rejected(torch):
+def test_state_dict_is_rejected_as_params_of_a_torch_optimizer(torch):
     model = torch_model(torch)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with pytest.raises(gq.InvalidArgumentError, match="not state_dict"):
@@ -349,7 +349,7 @@ def test_torch_optimizer_of_other_parameters_is_rejected(torch):
 
 
 @pytest.mark.frameworks
-def test_list_of_optimizers_steps_the_merged_rows_where_the_take_has_left_them(monkeypatch):
+def test_list_of_optimizers_uses_the_merged_rows_without_a_copy(monkeypatch):
     torch = pytest.importorskip("torch")
     from gradquorum.torch import fused, optim
 
@@ -366,12 +366,12 @@ def test_list_of_optimizers_steps_the_merged_rows_where_the_take_has_left_them(m
     assert (table[[1, 4]].tolist(), bias.tolist()) == ([[-2, -2], [-3, -4]], [-4, -6])
     assert (table.grad, bias.grad) == (None, None)
     assert np.shares_memory(stepped[0].values, taken[0]["emb"].values)
-    assert stepped[0].indices.tolist() == [1, 4]  # they ascend: the kernel neither sorts nor copies the rows
+    assert stepped[0].indices.tolist() == [1, 4]  # The ids are sorted, so the kernel does not sort or copy the rows.
 
 
 @pytest.mark.frameworks
 @pytest.mark.parametrize(("num_rows", "num_lines"), [(6, 0), (1 << 22, 1)])
-def test_optax_says_once_what_a_large_table_costs(caplog, num_rows, num_lines):
+def test_optax_logs_the_cost_of_a_large_table_once(caplog, num_rows, num_lines):
     optax = pytest.importorskip("optax")
     group = group_of(emb=gq.SparseSpec("float32", (num_rows, 1)))
     params = {"emb": np.zeros((num_rows, 1), np.float32)}

@@ -43,7 +43,7 @@ def cache(tmp_path_factory):
 
 @pytest.mark.timeout(600)
 @pytest.mark.slow
-def test_right_usage_has_no_error(cache):
+def test_correct_usage_passes_mypy(cache):
     assert mypy(HERE / "usage.py", cache) == ""
 
 
@@ -59,7 +59,7 @@ def test_tensors_and_dtypes_of_frameworks_are_accepted(cache):
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_wrong_usage_is_found_line_by_line(cache):
+def test_mypy_flags_exactly_the_lines_marked_as_wrong(cache):
     expected = {n for n, line in enumerate((HERE / "wrong.py").read_text().splitlines(), 1) if "# wrong" in line}
     found = {int(n) for n in re.findall(r"wrong\.py:(\d+): error:", mypy(HERE / "wrong.py", cache))}
     assert found == expected

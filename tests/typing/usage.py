@@ -1,4 +1,4 @@
-"""Typed usage, checked by mypy --strict: what a reader of the documentation would write."""
+"""Typical usage from the documentation, checked by mypy --strict."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ acc.rounds(3).close()
 
 
 async def taker() -> gq.SparseGradient:
-    """Take in a coroutine."""
+    """Take a gradient in a coroutine."""
     return await acc.take_grad_async(2, timeout=1.0)
 
 
@@ -85,7 +85,7 @@ with gq.AccumulatorGroup(specs, expected_workers=2) as group:
 
 
 def anything(accumulator: gq.ConditionalAccumulatorBase[Any]) -> int:
-    """Take either class."""
+    """Accept a sparse or a dense accumulator."""
     return accumulator.global_step
 
 

@@ -1,4 +1,4 @@
-"""A cluster whose servers are all in this process, for the tests that kill nothing."""
+"""Fixtures for an in-process cluster, used by the tests that kill no process."""
 
 import contextlib
 import subprocess
@@ -23,7 +23,7 @@ class LocalCluster:
 
     @contextlib.contextmanager
     def graph(self, index):
-        """Build a new graph of a worker."""
+        """Create a new default graph for the worker with this index."""
         v1 = self._v1
         setter = v1.train.replica_device_setter(cluster=self.spec, worker_device=f"/job:worker/task:{index}")
         with v1.Graph().as_default() as graph, v1.device(setter):
@@ -43,7 +43,7 @@ def v1(tf):
 
 @pytest.fixture(scope="session")
 def shared_cluster(v1):
-    return LocalCluster(v1)  # TensorFlow cannot stop a server
+    return LocalCluster(v1)  # The cluster is shared, because TensorFlow cannot stop a server.
 
 
 @pytest.fixture

@@ -33,7 +33,7 @@ def open_launcher():
 
 
 class Training:
-    """The five processes of one training. `options` are those of `tasks.Task`."""
+    """The five processes of one training run. `options` are passed to `tasks.Task`."""
 
     def __init__(self, launcher, folder, **options):
         self._launcher = launcher
@@ -66,13 +66,13 @@ class Training:
         (self._folder / what).touch()
 
     def events(self, index, kind):
-        """Return what a worker has recorded, in all its lives."""
+        """Return the events of this kind that a worker has recorded, across all its restarts."""
         path = self._folder / f"{kind}-{index}"
         path.touch()
         return [json.loads(line) for line in path.read_text().split("\n")[:-1]]
 
     def wait_for(self, index, kind, count=1):
-        """Wait until a worker has recorded so many events of a kind, and return the last of those."""
+        """Wait until a worker has recorded `count` events of this kind, and return event number `count`."""
         deadline = time.monotonic() + TIMEOUT
         while len(events := self.events(index, kind)) < count:
             assert not (errors := [text for each in range(3) for text in self.events(each, "error")]), errors[0]
@@ -81,7 +81,7 @@ class Training:
         return events[count - 1]
 
     def wait_for_progress(self, *indices):
-        """Wait until each of these workers has made more runs than spare tokens would allow."""
+        """Wait until each of these workers has run more steps than its spare tokens alone would allow."""
         for index in indices:
             self.wait_for(index, "run", len(self.events(index, "run")) + 12)
 

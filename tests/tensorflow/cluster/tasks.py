@@ -41,7 +41,7 @@ class RecordStart(tf.train.SessionRunHook):
 
 
 class ImpatientWorker(tf.train.SessionCreator):
-    """TensorFlow's creator looks for the chief only every 30 seconds."""
+    """A session creator that polls for the chief often. TensorFlow's polls only every 30 seconds."""
 
     def __init__(self, master, config):
         self._arguments = master, config

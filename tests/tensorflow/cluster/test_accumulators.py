@@ -1,4 +1,4 @@
-"""The accumulators on a parameter server. `test_programs.py` compares their bits with TensorFlow's."""
+"""The accumulators on a parameter server. `test_programs.py` checks that they are bitwise identical to TensorFlow's."""
 
 import functools
 import sys
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore::Deprec
 
 @pytest.fixture
 def attach(v1, gqtf, tf_cluster):
-    """Give a worker a graph and a session with the shared sparse accumulator."""
+    """Return a function that builds a worker's graph and session with the shared sparse accumulator."""
 
     def build(index, dtype="float32", shape=(5, 2), reduction="MEAN"):
         with tf_cluster.graph(index):
@@ -49,7 +49,7 @@ def attach(v1, gqtf, tf_cluster):
         ("float32", "SUM", (64,)),
     ],
 )
-def test_raw_ids_give_the_bits_of_the_engine(attach, dtype, reduction, row):
+def test_unsorted_repeated_ids_give_results_bitwise_identical_to_the_engine(attach, dtype, reduction, row):
     worker = attach(0, dtype, None, reduction)
     engine = gq.SparseConditionalAccumulator(dtype, reduction_type=reduction)
     rng = np.random.default_rng(0)
@@ -63,7 +63,7 @@ def test_raw_ids_give_the_bits_of_the_engine(attach, dtype, reduction, row):
         np.testing.assert_array_equal(actual, expected)
 
 
-def test_workers_share_a_round_with_its_waits_and_steps(v1, attach):
+def test_workers_share_the_gradients_and_global_step_of_an_accumulator(v1, attach):
     first, second = attach(0), attach(1)
     first.apply([2, 0, 2], np.ones((3, 2)))
     # This run also prepares the take. TensorFlow's master can miss a timeout that ends while it prepares a run.
@@ -82,7 +82,7 @@ def test_workers_share_a_round_with_its_waits_and_steps(v1, attach):
     assert first.count() == 1
 
 
-def test_closed_session_cancels_its_take_and_leaves_the_round(v1, gqtf, tf_cluster, attach):
+def test_closing_a_session_cancels_its_take_and_keeps_the_gradients(v1, gqtf, tf_cluster, attach):
     other = attach(1)
     other.apply([1], [[1, 2]])
     with tf_cluster.graph(0), v1.device("/job:ps/task:1"):
@@ -98,7 +98,7 @@ def test_closed_session_cancels_its_take_and_leaves_the_round(v1, gqtf, tf_clust
     assert other.take(1).values.tolist() == [[1, 2]]
 
 
-def test_bad_input_raises_in_its_run_and_changes_nothing(v1, attach):
+def test_invalid_input_raises_at_run_time_and_changes_nothing(v1, attach):
     worker = attach(0, reduction="MEAN_BY_COUNT")
     worker.apply([1], [[1, 2]])
     for words, call in {
@@ -131,7 +131,7 @@ def test_dense_half_precision_is_summed_in_float32(v1, gqtf, tf_cluster):
         np.testing.assert_array_equal(acc.take_grad(2).eval(), np.float16([60_000]), strict=True)
 
 
-def test_our_classes_can_take_the_place_of_tensorflows_in_its_optimizer(v1, gqtf, tf_cluster, monkeypatch):
+def test_our_accumulators_work_in_tensorflows_sync_replicas_optimizer(v1, gqtf, tf_cluster, monkeypatch):
     for name in ("SparseConditionalAccumulator", "ConditionalAccumulator"):
         monkeypatch.setattr(sys.modules[getattr(v1, name).__module__], name, getattr(gqtf, name))
     with tf_cluster.graph(0), tf_cluster.session(0) as session:
@@ -160,7 +160,7 @@ def test_graph_target_is_exported_and_runs_in_a_remote_session(v1, gqtf, tf_clus
 
 
 @pytest.mark.parametrize("name", ["SparseConditionalAccumulator", "ConditionalAccumulator"])
-def test_what_stock_operations_cannot_do_is_rejected_while_building(v1, gqtf, name):
+def test_unsupported_dtype_reduction_or_eager_mode_is_rejected_at_build_time(v1, gqtf, name):
     kind = getattr(gqtf, name)
     server = v1.train.Server({"here": ["127.0.0.1:0"], "elsewhere": ["127.0.0.1:1"]}, "here", 0, start=False)
     with v1.Graph().as_default(), v1.device("/job:elsewhere"):
@@ -178,7 +178,7 @@ def test_what_stock_operations_cannot_do_is_rejected_while_building(v1, gqtf, na
     ("dtype", "reduction", "expected"),
     [("complex64", "MEAN", [3, 2]), ("int32", "SUM", [3, 4]), ("float32", "MEAN_BY_WEIGHT", [1.5, 2])],
 )
-def test_server_of_this_process_takes_every_dtype_and_reduction(
+def test_in_process_server_supports_every_dtype_and_reduction(
     v1, gqtf, caplog, dtype, reduction, expected, is_server_first
 ):
     job = f"{dtype}_{is_server_first}".lower()

@@ -1,4 +1,4 @@
-"""Programs that train with TensorFlow's `SyncReplicasOptimizer`, in one session and on a cluster."""
+"""Programs written for TensorFlow's `SyncReplicasOptimizer` run with ours, in one session and on a cluster."""
 
 import contextlib
 import os
@@ -78,7 +78,7 @@ def test_local_step_starts_at_the_restored_global_step(v1, gqtf, program):
         assert session.run(sync._local_step) == 7
 
 
-def test_variables_and_summaries_of_the_wrapped_optimizer_do_not_wait_for_a_round(v1, gqtf, program):
+def test_wrapped_optimizers_variables_can_be_read_without_waiting_for_a_round(v1, gqtf, program):
     class Counting(v1.train.GradientDescentOptimizer):
         def apply_gradients(self, grads_and_vars, global_step=None, name=None):
             count = v1.Variable(v1.zeros([2]), trainable=False)
@@ -111,7 +111,7 @@ def test_learning_rate_can_be_fetched_and_is_read_when_the_round_is_full(v1, gqt
         assert session.run(adam._lr_t) == 0.25
         session.run(train)
         np.testing.assert_allclose(session.run(program.table), [-1.25, 0, -1.25], rtol=1e-5)
-    assert final.final_ops_values.tolist() == [0.75, 0, 1.5]  # The update that was still waiting has not decayed them.
+    assert final.final_ops_values.tolist() == [0.75, 0, 1.5]  # The pending update did not decay the moments.
 
 
 @pytest.mark.parametrize("version", [1, 2])
@@ -155,7 +155,7 @@ def test_loss_scaling_skips_an_update_that_is_not_finite(v1, gqtf, program):
         assert session.run(program.table).tolist() == [-2, 0, -4]
 
 
-def test_steps_of_two_minimize_calls_feed_the_same_rounds(gqtf, program):
+def test_two_minimize_calls_contribute_to_the_same_round(gqtf, program):
     sync = gqtf.SyncReplicasOptimizer(program.sgd, 2, 1)
     first, second = (sync.minimize(factor * program.loss, program.step) for factor in (1, 3))
     with program.session(sync, num_tokens=1) as session:
@@ -164,7 +164,7 @@ def test_steps_of_two_minimize_calls_feed_the_same_rounds(gqtf, program):
 
 
 @pytest.mark.parametrize("has_hook", [True, False])
-def test_one_optimizer_trains_each_of_its_minimize_calls(v1, gqtf, program, has_hook):
+def test_one_optimizer_supports_several_minimize_calls(v1, gqtf, program, has_hook):
     bias = v1.Variable(0.0)
     sync = gqtf.SyncReplicasOptimizer(program.sgd, 1)
     losses = program.loss, 5 * bias, 3 * program.loss

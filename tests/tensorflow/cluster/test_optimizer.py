@@ -20,12 +20,12 @@ def threads():
 
 @pytest.fixture
 def worker(v1, gqtf, tf_cluster):
-    """Build a worker's graph: a table and a bias on different servers, whose gradients are fed."""
+    """Return a builder of worker graphs. Each has a table and a bias on different servers, with fed gradients."""
 
     def build(index, *counts, kind=gqtf.SyncReplicasOptimizer, opt=None, resource=True, dtype="float32", **options):
         w = SimpleNamespace(index=index)
         with tf_cluster.graph(index) as w.graph:
-            v1.set_random_seed(1)  # tickets must differ all the same
+            v1.set_random_seed(1)  # Tickets must be unique even if all workers use the same seed.
             w.step = v1.train.get_or_create_global_step()
             w.table = v1.Variable(np.zeros(3, dtype), name="table", use_resource=resource)
             w.bias = v1.Variable(np.zeros((), dtype), name="bias", use_resource=resource)
@@ -79,7 +79,7 @@ def wait_for_gradients(w, count):
 
 
 @pytest.mark.parametrize("resource", [False, True])
-def test_update_is_the_mean_and_averages_follow_it(v1, worker, monitored, threads, resource):
+def test_update_uses_the_mean_and_updates_the_moving_averages(v1, worker, monitored, threads, resource):
     averages = [v1.train.ExponentialMovingAverage(0.5) for _ in range(2)]
     chief, other = (worker(i, 2, resource=resource, variable_averages=averages[i]) for i in range(2))
     with monitored(chief), monitored(other):
@@ -89,16 +89,16 @@ def test_update_is_the_mean_and_averages_follow_it(v1, worker, monitored, thread
         assert chief.session.run(averages[0].average(chief.table)).tolist() == [-0.5, -0.5, -1]
 
 
-def test_first_tokens_and_a_backup_behave_as_in_tensorflow(worker, monitored):
+def test_initial_tokens_and_a_backup_worker_behave_as_in_tensorflow(worker, monitored):
     workers = chief, second, backup = [worker(i, 2, 3) for i in range(3)]
     with monitored(chief, -1), monitored(second), monitored(backup):
         assert [chief.run([0]), second.run([1]), backup.run([2, 2])] == [0, 0, 1]
         assert [w.session.run(w.local_step) for w in workers] == [0, 0, 1]
-        assert [chief.run([2]), backup.run([0]), chief.run([0])] == [1, 1, 2]  # the first is stale
+        assert [chief.run([2]), backup.run([0]), chief.run([0])] == [1, 1, 2]  # The first of these gradients is stale.
         assert chief.values() == [-2, -1, 0, -2]
 
 
-def test_run_that_is_interrupted_or_invalid_counts_for_no_variable(v1, worker, monitored):
+def test_interrupted_or_invalid_step_contributes_to_no_variable(v1, worker, monitored):
     w = worker(0, 1)
     with monitored(w) as session:
         stages = operations(w, "MapStage")
@@ -155,14 +155,14 @@ def test_two_optimizers_share_variables_and_the_global_step(v1, gqtf, worker, mo
         assert w.values() == [-32, 0, 0, -32]
 
 
-def test_end_releases_all_workers_and_the_servers_can_train_again(v1, worker, monitored, threads):
+def test_chief_shutdown_releases_all_workers_and_training_can_restart(v1, worker, monitored, threads):
     chief, other = worker(0, 2), worker(1, 2)
     with monitored(chief):
         monitored(other)
         waiting = threads.submit(other.run, [2])
         wait_for_gradients(chief, 1)
     assert isinstance(waiting.exception(TIMEOUT), v1.errors.OutOfRangeError)
-    for _ in range(3):  # more runs than the end has tokens
+    for _ in range(3):  # This is more runs than there are tokens after shutdown.
         with pytest.raises(v1.errors.OutOfRangeError, match="the_chief_has_ended_the_training"):
             other.run([2])
     other.session.close()
@@ -203,20 +203,20 @@ def test_round_that_cannot_fill_is_logged(worker, monitored, threads, caplog):
 
 
 @pytest.mark.usefixtures("impatient")
-def test_lost_tokens_are_replaced_if_there_were_first_tokens(worker, monitored):
+def test_lost_tokens_are_replaced_if_there_were_initial_tokens(worker, monitored):
     chief = worker(0, 4)
     with monitored(chief, 1):
         wait_until(lambda: chief.run([0]) == 1)
         assert chief.values() == [-1, 0, 0, -1]
 
 
-def test_error_of_the_update_reaches_the_chief(v1, worker, monitored):
+def test_update_error_is_raised_in_the_chief(v1, worker, monitored):
     w = worker(0, 1, opt=v1.train.GradientDescentOptimizer(lambda: v1.placeholder("float32", [], "rate")))
     with pytest.raises(v1.errors.InvalidArgumentError, match="rate"), monitored(w):
         w.run([0])
 
 
-def test_supervisor_trains_with_a_worker_that_is_earlier_than_the_chief(v1, worker, tf_cluster, threads):
+def test_supervisor_trains_when_a_worker_starts_before_the_chief(v1, worker, tf_cluster, threads):
     def supervise(w, local_init_op):
         with w.graph.as_default():
             ready = w.sync.ready_for_local_init_op
@@ -242,7 +242,9 @@ def test_supervisor_trains_with_a_worker_that_is_earlier_than_the_chief(v1, work
     assert isinstance(waiting.exception(TIMEOUT), v1.errors.OutOfRangeError)
 
 
-def test_checkpoints_go_both_ways(v1, gqtf, worker, tf_cluster, monitored, tmp_path):
+def test_checkpoints_are_compatible_with_tensorflow_in_both_directions(
+    v1, gqtf, worker, tf_cluster, monitored, tmp_path
+):
     def build(kind):
         tf_cluster.reset()
         averages = v1.train.ExponentialMovingAverage(0.5)
@@ -254,7 +256,7 @@ def test_checkpoints_go_both_ways(v1, gqtf, worker, tf_cluster, monitored, tmp_p
     names = v1.train.list_variables(str(tmp_path))
 
     theirs = build(v1.train.SyncReplicasOptimizer)
-    with tf_cluster.session(0, theirs.graph) as session:  # without its threads, which would not end
+    with tf_cluster.session(0, theirs.graph) as session:  # Skip TensorFlow's threads, which would never end.
         saver = v1.train.Saver()
         saver.restore(session, v1.train.latest_checkpoint(str(tmp_path)))
         session.run(theirs.sync.chief_init_op)
@@ -269,7 +271,7 @@ def test_checkpoints_go_both_ways(v1, gqtf, worker, tf_cluster, monitored, tmp_p
         assert ours.values() == [-4.25, 0, 0, -4.25]
 
 
-def test_adam_does_not_decay_its_moments_while_it_waits(v1, gqtf, tf_cluster):
+def test_adam_does_not_decay_its_moments_while_waiting_for_gradients(v1, gqtf, tf_cluster):
     with tf_cluster.graph(0):
         table = v1.Variable([0.0, 0.0])
         sync = gqtf.SyncReplicasOptimizer(v1.train.AdamOptimizer(beta1=0.5), 1)
@@ -281,7 +283,7 @@ def test_adam_does_not_decay_its_moments_while_it_waits(v1, gqtf, tf_cluster):
     assert final.final_ops_values.tolist() == [0, 1]
 
 
-def test_change_that_the_manual_shows_trains(v1, tf_cluster):
+def test_cluster_example_in_the_manual_trains(v1, tf_cluster):
     def build_model():
         names["global_step"] = v1.train.get_or_create_global_step()
         names["table"] = v1.Variable([0.0, 0.0])
@@ -301,7 +303,7 @@ def test_change_that_the_manual_shows_trains(v1, tf_cluster):
             np.testing.assert_allclose(session.run(names["table"]), [-(6**-0.5), -2 / 3], rtol=1e-5)
 
 
-def test_import_that_the_readme_changes_gives_our_class_for_tensorflows(v1, gqtf):
+def test_readme_import_replaces_tensorflows_optimizer_with_ours(v1, gqtf):
     before, after = {}, {}
     for code, names in zip(manual.sides_of(manual.block("readme-tensorflow")), (before, after), strict=True):
         exec(code, names)
@@ -318,7 +320,7 @@ def test_gradients_are_summed_in_the_order_of_the_workers(worker, monitored, thr
         assert workers[0].values()[0] == -5
 
 
-def test_workers_log_the_error_of_the_chiefs_loop_and_wait_for_a_new_chief(
+def test_workers_log_the_chiefs_error_and_wait_for_a_new_chief(
     gqtf, worker, monitored, threads, caplog, quick_watchdog, monkeypatch
 ):
     monkeypatch.setattr(gqtf.optimizer.watchdog, "REPORT_SECONDS", 1e9)
@@ -335,7 +337,7 @@ def test_workers_log_the_error_of_the_chiefs_loop_and_wait_for_a_new_chief(
 
 
 @pytest.mark.usefixtures("quick_watchdog")
-def test_chief_timeout_raises_the_chiefs_error_in_the_workers_until_a_new_chief_starts(v1, worker, monitored):
+def test_chief_timeout_raises_the_chiefs_error_until_a_new_chief_starts(v1, worker, monitored):
     chief, other = worker(0, 2), worker(1, 2, chief_timeout=0)
     monitored(chief)
     with monitored(other):
@@ -351,7 +353,7 @@ def test_chief_timeout_raises_the_chiefs_error_in_the_workers_until_a_new_chief_
 
 
 @pytest.mark.usefixtures("quick_watchdog")
-def test_chief_timeout_ends_the_wait_for_a_chief_that_vanished(v1, worker, monitored, tf_cluster):
+def test_chief_timeout_raises_if_the_chief_stops_responding(v1, worker, monitored, tf_cluster):
     chief, other = worker(0, 2), worker(1, 2, chief_timeout=0)
     with chief.graph.as_default(), tf_cluster.session(0) as session:
         session.run(v1.global_variables_initializer())
@@ -362,7 +364,7 @@ def test_chief_timeout_ends_the_wait_for_a_chief_that_vanished(v1, worker, monit
 
 
 @pytest.mark.usefixtures("impatient")
-def test_second_chief_makes_the_first_raise_an_error_that_names_the_mistake(v1, worker, monitored, tf_cluster, caplog):
+def test_first_chief_raises_when_a_second_chief_starts(v1, worker, monitored, tf_cluster, caplog):
     chief, other = worker(0, 1), worker(1, 1)
     monitored(chief)
     assert chief.run([0]) == 1

@@ -1,4 +1,4 @@
-"""Training runs in five real processes, whose servers never import gradquorum."""
+"""Training on a cluster of five real processes. The parameter servers never import gradquorum."""
 
 import time
 
@@ -41,7 +41,7 @@ def test_partitioned_table_with_adagrad_matches_numpy(launcher, tmp_path):
 
 
 @pytest.mark.parametrize("num_kills", [2, pytest.param(30, marks=pytest.mark.soak)])
-def test_killed_worker_stops_nobody_and_joins_again(launcher, tmp_path, num_kills):
+def test_killed_worker_does_not_block_training_and_can_rejoin(launcher, tmp_path, num_kills):
     with Training(launcher, tmp_path, num_required=2) as training:
         training.wait_for_progress(0, 1, 2)
         for turn in range(num_kills):
@@ -55,7 +55,7 @@ def test_killed_worker_stops_nobody_and_joins_again(launcher, tmp_path, num_kill
             training.wait_for_progress(victim)
         training.order("stop")
         result, _, _ = (training.wait_for(index, "end") for index in range(3))
-    assert result["twins"][0] == result["twins"][1] != 0  # each gradient has counted on both servers, or on neither
+    assert result["twins"][0] == result["twins"][1] != 0  # Each gradient counted on both servers or on neither.
     assert training.events(0, "start") == [0]
 
 
@@ -80,7 +80,7 @@ def test_restarted_chief_or_server_resumes_from_the_checkpoint(launcher, tmp_pat
             training.wait_for(index, "end")
 
 
-def test_chief_survives_a_backup_worker_that_held_a_global_variable(launcher, tmp_path):
+def test_chief_survives_the_death_of_a_worker_that_held_a_global_variable(launcher, tmp_path):
     with Training(launcher, tmp_path, num_required=2, has_worker_variables=True) as training:
         training.wait_for_progress(0, 1, 2)
         training.kill("worker", 2)

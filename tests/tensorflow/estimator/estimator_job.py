@@ -59,7 +59,7 @@ def main(folder):
     for index in range(2):
         start("ps", index)
     chief = start("chief")
-    # A worker that finds no chief looks again only after 30 seconds.
+    # A worker that starts before the chief would retry only after 30 seconds.
     wait_until(lambda: (folder / "checkpoint").exists() or not chief.is_alive())
     worker = start("worker")
     for task in chief, worker:

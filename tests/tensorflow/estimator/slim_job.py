@@ -33,7 +33,7 @@ def train(folder, num_workers=1, index=0, master="", device=None):
 
 
 def work(folder, index, server):
-    if index:  # A worker that finds no chief looks again only after 30 seconds.
+    if index:  # A worker that starts before the chief would retry only after 30 seconds.
         wait_until((folder / "checkpoint").exists)
     device = tf.train.replica_device_setter(cluster=CLUSTER, worker_device=f"/job:worker/task:{index}")
     train(folder, 2, index, server.target, device)

@@ -29,7 +29,7 @@ def run_job(name, folder):
 
 
 def numpy_model():
-    """Return the variables after the job's steps of Adagrad, in which each row has the mean of its gradients."""
+    """Return the expected variables after the job's Adagrad steps, using the mean of each row's gradients."""
     values = {
         "item/weights": np.zeros((job.NUM_IDS, 1)),
         "word_embedding/embedding_weights": np.full((job.NUM_IDS, 2), job.FIRST_ROW),
