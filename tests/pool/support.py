@@ -1,4 +1,4 @@
-"""Faults that strike a batch once, whichever worker runs it, and the processes that a pool has."""
+"""Helpers for pool tests: inject a fault only once, and list a pool's processes and shared memory."""
 
 import contextlib
 import os
@@ -6,7 +6,7 @@ from pathlib import Path
 
 
 def is_first_time(folder, name):
-    """Tell whether nobody has asked with this name before."""
+    """Return True only for the first call with this name, across all processes."""
     with contextlib.suppress(FileExistsError):
         Path(folder, str(name)).touch(exist_ok=False)
         return True
@@ -14,7 +14,7 @@ def is_first_time(folder, name):
 
 
 def living(group):
-    """Return the processes of a process group, zombies aside."""
+    """Return the PIDs in a process group, excluding zombies."""
     found = []
     for path in Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError):
@@ -24,7 +24,7 @@ def living(group):
 
 
 def shared_files():
-    """Return the files of shared memory that this process has open."""
+    """Return the shared-memory files that this process has open."""
     found = set()
     for name in os.listdir("/proc/self/fd"):
         with contextlib.suppress(OSError):

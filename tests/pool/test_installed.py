@@ -1,4 +1,4 @@
-"""Installed packages are known by their metadata, wherever they lie."""
+"""Installed packages are recognized by their metadata, in any directory."""
 
 import importlib.metadata
 import os
@@ -36,7 +36,7 @@ with gq.Server() as server:
         ("my-packages/code.py", True),
     ],
 )
-def test_file_is_the_users_unless_it_was_installed(tmp_path, file, expected):
+def test_file_is_user_code_unless_it_was_installed(tmp_path, file, expected):
     for name, content in {
         "library-1.dist-info/RECORD": b"library/inner/code.py,sha256=x,1\n\nsingle.py,,\n",
         "editable-1.dist-info/RECORD": b"editable.pth,,\n",
@@ -50,7 +50,7 @@ def test_file_is_the_users_unless_it_was_installed(tmp_path, file, expected):
 
 
 @pytest.mark.slow
-def test_pool_is_quiet_with_cloudpickle_in_a_folder_of_its_own(tmp_path):
+def test_pool_does_not_warn_with_cloudpickle_outside_site_packages(tmp_path):
     installed = importlib.metadata.distribution("cloudpickle")
     for folder in {file.parts[0] for file in installed.files}:
         shutil.copytree(installed.locate_file(folder), tmp_path / folder)

@@ -1,4 +1,4 @@
-"""What happens around a pool in a long run: its chief is stopped, or the temporary folder is cleaned."""
+"""A pool survives the events of a long run: a suspended chief, or a cleanup of the temporary folder."""
 
 import os
 import shutil
@@ -36,7 +36,7 @@ print(pool.step, pool.stats()[0].restarts)
 """
 
 
-def test_chief_that_is_stopped_beyond_all_limits_continues():
+def test_training_continues_after_the_chief_is_suspended_past_all_timeouts():
     done = subprocess.run([*STRICT_PYTHON, "-c", STOPPED], capture_output=True, text=True, timeout=TIMEOUT)
     assert done.stdout == "3 0\n", done.stderr
 

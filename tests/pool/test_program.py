@@ -1,4 +1,4 @@
-"""Workers run the chief's program: the code and the data of its modules, whatever the files hold."""
+"""Workers use the code and data of the chief's modules, even if the source files differ."""
 
 import importlib
 import importlib.util
@@ -25,7 +25,7 @@ OPTIONS = {"order": "worker", "max_per_worker": 1}
 
 @pytest.fixture(scope="module", params=["processes", pytest.param("ray", marks=pytest.mark.ray)])
 def results(request):
-    """Return a function that yields what another returns in a worker, step by step. It may kill the worker between."""
+    """Yield a generator function that calls `function` in a worker once per step, with `kills` kills in between."""
     if request.param == "ray":
         request.getfixturevalue("ray_cluster")
         target = "ray"
@@ -47,7 +47,7 @@ def results(request):
 
 @pytest.fixture
 def files(tmp_path, monkeypatch):
-    """A new package of the user's, with functions that write and import its modules."""
+    """Create a new user package, and yield functions that write and import its modules."""
     folder = tmp_path / f"project_{uuid.uuid4().hex}"
     folder.mkdir()
     monkeypatch.syspath_prepend(tmp_path)
@@ -69,7 +69,7 @@ def files(tmp_path, monkeypatch):
 
 @pytest.fixture
 def script(monkeypatch):
-    """Return a function that runs a cell of a notebook, and returns the main module."""
+    """Return a function that runs a notebook cell and returns the main module."""
     main = types.ModuleType("__main__")
     monkeypatch.setitem(sys.modules, "__main__", main)
 
@@ -82,7 +82,7 @@ def script(monkeypatch):
     return run
 
 
-def test_variable_is_the_chiefs_whatever_its_size_or_type(results, files):
+def test_workers_get_module_variables_of_any_size_and_type(results, files):
     config = files.load("config", "scale = 1")
     losses = files.load("losses", "from . import config\ndef read(): return config.scale")
     for config.scale in dict.fromkeys(range(129), 5), np.float64(5), [[[[[[5]]]]]], {"a", "b"}, 1.0, np.arange(10**5):
@@ -97,7 +97,7 @@ def test_variable_is_the_chiefs_whatever_its_size_or_type(results, files):
     assert got[1] is got
 
 
-def test_variable_is_the_chiefs_however_it_got_there(results, files):
+def test_workers_see_assignments_patches_and_deletions_in_a_module(results, files):
     config = files.load(
         "config",
         """
@@ -126,13 +126,13 @@ def test_variable_is_the_chiefs_however_it_got_there(results, files):
 
 
 @pytest.mark.parametrize("handler", ["ImportError", "BaseException"])
-def test_module_that_is_imported_inside_the_function_has_the_chiefs_data(results, files, handler):
+def test_module_imported_inside_the_function_has_the_chiefs_data(results, files, handler):
     files.load("config", "scale = 1").scale = 5
     text = f"def read():\n try: from .config import scale\n except {handler}: scale = 0\n return scale"
     assert list(results(files.load("losses", text).read)) == [5]
 
 
-def test_equal_data_is_not_sent_and_other_data_only_once(results, files, tmp_path):
+def test_only_changed_data_is_sent_and_only_once(results, files, tmp_path):
     data = files.load(
         "data",
         """
@@ -155,7 +155,7 @@ def test_equal_data_is_not_sent_and_other_data_only_once(results, files, tmp_pat
     assert list(results(data.read)) == [first]
 
 
-def test_what_differs_and_cannot_be_sent_is_named_once(results, files):
+def test_changed_unpicklable_variable_warns_once(results, files):
     config = files.load("config", "import threading\nlock = threading.Lock()\nscale = 1\ndef read(): return scale")
     config.scale = [5, threading.Lock()]
     with pytest.warns(UserWarning, match=r"config\.scale differs in the workers and cannot be sent .*lock"):
@@ -163,7 +163,7 @@ def test_what_differs_and_cannot_be_sent_is_named_once(results, files):
     assert list(results(config.read)) == [1]
 
 
-def test_replacement_has_the_code_and_data_of_the_call(results, files):
+def test_replacement_worker_gets_the_code_and_data_from_the_start_of_the_loop(results, files):
     config = files.load("config", "scale = [0]")
     files.load("removed", "one = 1")
     text = "from . import config, removed\ndef read(): return config.scale[0] * removed.one"
@@ -179,14 +179,14 @@ def test_replacement_has_the_code_and_data_of_the_call(results, files):
     assert list(results(importlib.reload(losses).read)) == [20]
 
 
-def test_module_that_only_workers_import_stays_as_it_was(results, files):
+def test_module_imported_only_by_workers_ignores_later_edits(results, files):
     files.write("late", "scale = 1")
     for result in results(files.load("losses", "def read():\n from .late import scale\n return scale").read, kills=1):
         assert result == 1
         files.write("late", "scale = 10")
 
 
-def test_file_that_was_edited_before_the_pool_saw_it_does_not_count(results, files):
+def test_workers_run_the_imported_code_although_its_file_was_edited(results, files):
     text = """
         import functools
         class Base:
@@ -258,11 +258,11 @@ def test_old_job_is_freed_before_the_next_is_loaded(results, script, files):
     assert [list(results(main.read)) for _ in range(4)] == [[1]] * 4
 
 
-def test_module_that_each_process_generates_under_one_name_is_not_reloaded(results, files, tmp_path):
+def test_module_generated_by_each_process_is_not_reloaded(results, files, tmp_path):
     name = f"{files.folder.name}_generated"
 
     def generate():
-        """Make a module as PyTorch Geometric does, and return a word for each time that its code has run here."""
+        """Generate a module as PyTorch Geometric does, and return "ran" once per execution in this process."""
         file = tmp_path / f"code_{os.getpid()}.py"
         if name not in sys.modules:
             file.write_text("import os\nos.environ[__name__] = os.environ.get(__name__, '') + 'ran'")

@@ -1,4 +1,4 @@
-"""The pool's decisions, against a clock of the test's own."""
+"""The pool's scheduling decisions, tested with a fake clock."""
 
 import math
 
@@ -10,7 +10,7 @@ from gradquorum.pool.schedule import Death, Schedule
 
 
 def warmed_up(num_workers, max_slots=1, seconds=1):
-    """Return a schedule whose workers are prepared, and have each run a batch in so many seconds."""
+    """Return a schedule whose workers are prepared, and have each run one batch in `seconds`."""
     schedule = Schedule(num_workers, max_slots)
     schedule.begin(num_workers, 0)
     for now in (0, seconds):
@@ -31,11 +31,11 @@ def test_worker_is_prepared_before_its_first_slot_and_after_each_new_job():
     assert schedule.hand_out(2) == [(0, None), (1, None)]
 
 
-def test_late_batch_goes_to_an_idle_worker_after_twice_the_median_and_the_first_result_counts():
+def test_late_batch_is_repeated_after_twice_the_median_and_the_first_result_wins():
     schedule = warmed_up(2)
     schedule.begin(2, 10)
     assert schedule.hand_out(10) == [(0, 0), (1, 1)]
-    assert schedule.wake_at() == math.inf  # nobody could repeat one
+    assert schedule.wake_at() == math.inf  # No worker is idle, so no batch can be repeated.
     assert schedule.answered(1, 11) == [1]
     assert (schedule.hand_out(12), schedule.wake_at()) == ([], pytest.approx(12.002))
     assert schedule.hand_out(12.002) == [(1, 0)]
@@ -45,13 +45,13 @@ def test_late_batch_goes_to_an_idle_worker_after_twice_the_median_and_the_first_
     assert [(one.batches, one.repeats) for one in schedule.stats().values()] == [(1, 0), (3, 1)]
 
 
-def test_long_batch_is_repeated_ever_more_rarely():
+def test_long_batch_is_repeated_with_exponential_backoff():
     schedule = warmed_up(8)
     schedule.begin(1, 0)
     assert [now for now in range(40) if schedule.hand_out(now)] == [0, 3, 8, 17, 34]
 
 
-def test_batch_that_has_not_begun_comes_before_a_repeat():
+def test_unstarted_batch_has_priority_over_a_repeat():
     schedule = warmed_up(2)
     schedule.begin(3, 0)
     schedule.hand_out(0)
@@ -59,7 +59,7 @@ def test_batch_that_has_not_begun_comes_before_a_repeat():
     assert schedule.hand_out(100) == [(1, 2)]
 
 
-def test_worker_hangs_only_once_others_have_done_its_batch():
+def test_worker_counts_as_hung_only_after_another_finishes_its_batch():
     schedule = warmed_up(2)
     schedule.begin(1, 0)
     schedule.hand_out(0)
@@ -71,7 +71,7 @@ def test_worker_hangs_only_once_others_have_done_its_batch():
     assert (schedule.hung(2000), schedule.hand_out(2000), schedule.stats()[0].restarts) == ([], [(0, None)], 1)
 
 
-def test_time_between_steps_does_not_make_a_worker_hang():
+def test_time_between_steps_does_not_count_toward_the_hang_timeout():
     schedule = warmed_up(2)
     schedule.begin(1, 0)
     schedule.hand_out(0)
@@ -82,7 +82,7 @@ def test_time_between_steps_does_not_make_a_worker_hang():
 
 
 def run_slot(schedule):
-    """Answer preparations until a worker gets a slot, and return that worker."""
+    """Complete preparation requests until a worker gets a slot, and return that worker."""
     while True:
         given = schedule.hand_out(0)
         for worker, slot in given:
@@ -92,7 +92,7 @@ def run_slot(schedule):
             return running[0]
 
 
-def test_batch_is_given_up_when_it_has_killed_three_workers():
+def test_batch_fails_after_killing_three_workers():
     schedule = warmed_up(2)
     schedule.begin(1, 0)
     assert not schedule.is_suspect(0)
@@ -100,7 +100,7 @@ def test_batch_is_given_up_when_it_has_killed_three_workers():
     assert schedule.is_suspect(0)
 
 
-def test_workers_that_died_together_while_idle_are_not_held_against_a_batch():
+def test_deaths_of_idle_workers_are_not_blamed_on_a_batch():
     schedule = warmed_up(5)
     schedule.begin(1, 0)
     assert schedule.replaced(run_slot(schedule), has_died=True) is None
@@ -109,7 +109,7 @@ def test_workers_that_died_together_while_idle_are_not_held_against_a_batch():
     assert [schedule.replaced(worker, has_died=True) for worker in range(1, 5)] == [None] * 4
 
 
-def test_worker_that_never_gets_ready_is_given_up():
+def test_schedule_gives_up_after_three_deaths_during_preparation():
     schedule = Schedule(1)
     schedule.begin(1, 0)
     assert [schedule.hand_out(0) and schedule.replaced(0, has_died=True) for _ in range(3)] == [None, None, Death(None)]
@@ -120,7 +120,7 @@ def test_worker_that_never_gets_ready_is_given_up():
     st.integers(1, 3),
     st.lists(st.tuples(st.sampled_from("aaaawdfj"), st.integers(0, 3)), max_size=60),
 )
-def test_each_slot_gets_one_result_whatever_happens(num_workers, max_slots, events):
+def test_each_slot_gets_exactly_one_result_for_any_event_sequence(num_workers, max_slots, events):
     schedule, busy, now, results = warmed_up(num_workers, max_slots, 0.1), {}, 0, []
     schedule.begin(7, now)
     for event, which in [*events, *[("a", 0)] * 40]:
@@ -153,13 +153,13 @@ def handed_out(schedule, now):
 @pytest.mark.parametrize(
     ("seconds", "num_slots", "size"), [(0.1, 2, 1), (0.1, 8, 4), (0.1, 40, 8), (0.5, 8, 2), (2, 8, 1)]
 )
-def test_short_batches_are_handed_out_together(seconds, num_slots, size):
+def test_short_batches_are_assigned_together(seconds, num_slots, size):
     schedule = warmed_up(2, 8, seconds)
     schedule.begin(num_slots, 0)
     assert [len(slots) for slots in handed_out(schedule, 0).values()] == [size, size]
 
 
-def test_batches_of_a_late_worker_go_to_others_singly_and_it_then_gets_fewer():
+def test_late_worker_has_its_batches_repeated_singly_and_then_gets_fewer():
     schedule = warmed_up(3, 8, 0.1)
     schedule.begin(6, 0)
     assert handed_out(schedule, 0) == {0: (0, 1), 1: (2, 3), 2: (4, 5)}
@@ -171,7 +171,7 @@ def test_batches_of_a_late_worker_go_to_others_singly_and_it_then_gets_fewer():
     assert handed_out(schedule, 1) == {1: (0, 1), 0: (2,), 2: (3, 4)}
 
 
-def test_batch_that_kills_is_told_from_those_that_were_handed_out_with_it():
+def test_crashing_batch_is_isolated_from_batches_assigned_with_it():
     schedule = warmed_up(1, 8, 0.1)
     schedule.begin(3, 0)
     assert schedule.slots_of(run_slot(schedule)) == (0, 1, 2)
@@ -185,7 +185,7 @@ def test_batch_that_kills_is_told_from_those_that_were_handed_out_with_it():
 
 
 @pytest.mark.parametrize(("first_seconds", "later_seconds", "restarts"), [(12, 12, 1), (100, 100, 1), (0.25, 30, 3)])
-def test_replacement_whose_first_batch_is_slow_rejoins(first_seconds, later_seconds, restarts):
+def test_replacement_worker_rejoins_despite_a_slow_first_batch(first_seconds, later_seconds, restarts):
     schedule = Schedule(2)
     warm_up = {0: first_seconds, 1: first_seconds}
     done_at = {}

@@ -1,4 +1,4 @@
-"""Where a step's time goes, on a clock that only the test moves."""
+"""The timing of a step's phases, tested with a fake clock."""
 
 import pickle
 import types
@@ -35,7 +35,7 @@ def gradient_of(batch):
 
 
 @pytest.mark.parametrize("prefetch", [False, True])
-def test_stats_expect_each_phase_and_nothing_of_the_time_between_loops(prefetch):
+def test_stats_time_each_phase_and_exclude_the_time_between_loops(prefetch):
     group = gq.AccumulatorGroup({"w": gq.DenseSpec("float32", (1,))}, order="worker", max_per_worker=1)
     with gq.WorkerPool(group, 0, batches_per_step=4) as pool:
         assert str(pool.stats()).startswith("no step has been timed yet")
@@ -57,7 +57,7 @@ def test_stats_expect_each_phase_and_nothing_of_the_time_between_loops(prefetch)
     ("num_workers", "cpu", "prefetched", "expected"),
     [(2, 0, 0, (2.5, 5)), (8, 0, 0, (1, 5)), (5, 5, 0, (100 / 60, 4)), (2, 30, 0, (2, 2)), (2, 0, 10, (2.5, 100 / 30))],
 )
-def test_max_speedup_expect_it_limited_by_the_batches_and_by_the_chief(num_workers, cpu, prefetched, expected):
+def test_max_speedup_is_limited_by_the_batches_and_the_chief(num_workers, cpu, prefetched, expected):
     clock = stats.StepClock(num_workers)
     for _ in range(2):
         clock.enter("computing")

@@ -1,4 +1,4 @@
-"""`gq.WorkerPool` with processes: every batch counts once, in its place, whatever the workers do (docs/pool.md)."""
+"""`gq.WorkerPool` with processes: each batch counts once and in order, even if workers fail (docs/pool.md)."""
 
 import importlib
 import os
@@ -45,7 +45,7 @@ def one_row(batch):
 
 
 def rows_of(pool, group, gradient_of, batches, **options):
-    """Return the ids of each step, after checking that each has counted once."""
+    """Return the ids of each step, after checking that each id was counted once."""
     steps = []
     for step in pool.apply(gradient_of, batches, **{"timeout": TIMEOUT, **options}):
         gradient = group.take(step.num_batches, timeout=0)
@@ -55,7 +55,7 @@ def rows_of(pool, group, gradient_of, batches, **options):
 
 
 @pytest.mark.parametrize("prefetch", [False, True])
-def test_steps_have_their_batches_in_order_and_the_last_has_fewer(pool, group, prefetch):
+def test_steps_get_batches_in_order_and_the_last_step_is_partial(pool, group, prefetch):
     pool.step = 10
     steps, seen = pool.apply(lambda batch: (one_row(batch), -batch), range(7), prefetch=prefetch), []
     assert len(steps) == 3
@@ -65,7 +65,7 @@ def test_steps_have_their_batches_in_order_and_the_last_has_fewer(pool, group, p
     assert pool.step == 13
 
 
-def test_stream_has_no_length_and_an_empty_one_no_step(pool):
+def test_iterator_has_no_len_and_empty_input_yields_no_steps(pool):
     steps = pool.apply(one_row, iter(()))
     assert not hasattr(steps, "__len__")
     assert list(steps) == list(pool.apply(one_row, [])) == []
@@ -74,7 +74,7 @@ def test_stream_has_no_length_and_an_empty_one_no_step(pool):
 @pytest.mark.parametrize(("prefetch", "following"), [(False, 3), (True, 6)])
 def test_break_drops_only_what_was_prefetched(pool, group, prefetch, following):
     batches = iter(range(9))
-    steps = pool.apply(one_row, batches, prefetch=prefetch)  # still held, as by a progress bar
+    steps = pool.apply(one_row, batches, prefetch=prefetch)  # Keep a reference, as a progress bar does.
     for _ in steps:
         break
     assert rows_of(pool, group, one_row, batches)[0][0] == following
@@ -82,7 +82,7 @@ def test_break_drops_only_what_was_prefetched(pool, group, prefetch, following):
         next(steps)
 
 
-def test_batch_is_copied_when_it_is_drawn(pool, group):
+def test_batch_is_copied_when_it_is_loaded(pool, group):
     def reusing():
         batch = np.zeros((), np.int64)
         for batch[()] in range(3):
@@ -91,7 +91,7 @@ def test_batch_is_copied_when_it_is_drawn(pool, group):
     assert rows_of(pool, group, lambda batch: one_row(int(batch)), reusing()) == [[0, 1, 2]]
 
 
-def test_generators_are_seeded_by_the_formula_of_the_manual_and_the_chiefs_are_left_alone(server):
+def test_rngs_are_seeded_as_documented_and_the_chiefs_rngs_are_unchanged(server):
     def draw(batch):
         return {}, (np.random.random(), random.random())
 
@@ -108,7 +108,7 @@ def test_generators_are_seeded_by_the_formula_of_the_manual_and_the_chiefs_are_l
     assert (random.getstate(), np.random.get_state()[1].tolist()) == before
 
 
-def test_captured_generator_gets_a_warning_and_a_global_one_stays_global(pool, group):
+def test_captured_rng_warns_and_the_global_rng_is_not_copied(pool, group):
     rng, draw = np.random.default_rng(0), np.random.random
     with pytest.warns(UserWarning, match="each of them repeats the same draws"):
         pool.apply(lambda batch: one_row(rng.integers(5)), [])
@@ -121,7 +121,7 @@ def test_workers_share_one_hash_seed_and_have_one_thread(pool):
     assert set(step.outputs) == {(int(expected), "1")}
 
 
-def test_classes_of_a_notebook_go_there_and_back_and_keep_their_methods(pool):
+def test_notebook_class_survives_a_round_trip_with_its_methods(pool):
     notebook = {"__name__": "__main__", "factor": 2}
     exec("class Box:\n    def size(self): return factor", notebook)
     box = next(pool.apply(lambda batch: ({}, batch), [notebook["Box"]()])).outputs[0]
@@ -145,7 +145,7 @@ def test_slow_batch_is_repeated_and_its_late_gradient_never_counts(pool, group, 
     assert sum(one.repeats for one in pool.stats().values()) > repeats
 
 
-def test_error_of_a_repeat_whose_slot_is_done_is_ignored(pool, group, tmp_path):
+def test_error_is_ignored_if_a_repeat_already_finished_the_batch(pool, group, tmp_path):
     def fails_late(batch):
         if batch == 10 and is_first_time(tmp_path, "stuck"):
             while not (tmp_path / "go").exists():
@@ -168,7 +168,7 @@ class Picky(Exception):
 @pytest.mark.parametrize(
     "error", [KeyError, SystemExit, lambda text: Picky(text, "more")], ids=["plain", "exit", "picky"]
 )
-def test_exception_is_raised_with_its_type_and_traceback_and_the_pool_stays_usable(pool, group, error):
+def test_worker_exception_keeps_its_type_and_traceback_and_the_pool_stays_usable(pool, group, error):
     def deep_inside(batch):
         if batch == 4:
             raise error("bad")
@@ -183,7 +183,7 @@ def test_exception_is_raised_with_its_type_and_traceback_and_the_pool_stays_usab
     assert rows_of(pool, group, one_row, range(10, 13)) == [[10, 11, 12]]
 
 
-def test_dead_workers_batch_goes_to_another_and_it_is_replaced(pool, group, tmp_path, caplog):
+def test_dead_worker_is_replaced_and_its_batch_is_rerun(pool, group, tmp_path, caplog):
     def dies_once(batch):
         if batch % 4 == 0 and is_first_time(tmp_path, batch):
             os.kill(os.getpid(), signal.SIGKILL)
@@ -193,7 +193,7 @@ def test_dead_workers_batch_goes_to_another_and_it_is_replaced(pool, group, tmp_
     assert "has died (signal 9, Killed), and is replaced" in caplog.text
 
 
-def test_steps_that_nobody_loops_over_are_warned_of(pool, group, caplog):
+def test_steps_that_are_never_iterated_log_a_warning(pool, group, caplog):
     pool.apply(one_row, range(3)).close()
     assert rows_of(pool, group, one_row, range(3)) == [[0, 1, 2]]
     assert "never iterated" not in caplog.text
@@ -201,7 +201,7 @@ def test_steps_that_nobody_loops_over_are_warned_of(pool, group, caplog):
     assert "its steps were never iterated" in caplog.text
 
 
-def test_batch_that_kills_three_workers_is_named(pool, group):
+def test_error_names_the_batch_that_killed_three_workers(pool, group):
     with pytest.raises(gq.UnavailableError, match=r"3 workers .* on batch 4 \(step \d+, slot 1\): 24; .* exit code 7"):
         rows_of(pool, group, lambda batch: os._exit(7) if batch == 24 else one_row(batch), range(20, 29))
     assert rows_of(pool, group, one_row, range(3)) == [[0, 1, 2]]
@@ -225,12 +225,12 @@ def test_ctrl_c_loses_only_its_step(pool, group, tmp_path):
 
 
 @pytest.mark.slow
-def test_stopped_worker_holds_nothing_up_and_is_replaced_in_the_end(pool, group, monkeypatch, caplog):
+def test_suspended_worker_does_not_block_steps_and_is_replaced(pool, group, monkeypatch, caplog):
     monkeypatch.setattr(schedule, "_HUNG_SECONDS", 0.05)
 
     def batches():
         while "hangs, and is replaced" not in caplog.text:
-            yield np.zeros(1_000_000)  # more than its socket takes
+            yield np.zeros(1_000_000)  # This exceeds the worker's socket buffer.
 
     stopped = None
     for step in pool.apply(lambda batch: ({}, os.getpid()), batches(), timeout=TIMEOUT):
@@ -241,14 +241,14 @@ def test_stopped_worker_holds_nothing_up_and_is_replaced_in_the_end(pool, group,
 
 
 @pytest.mark.slow
-def test_death_of_the_process_that_starts_the_workers_costs_only_time(pool, group):
+def test_pool_survives_the_death_of_the_workers_parent_process(pool, group):
     step = next(pool.apply(lambda batch: ({}, (os.getppid(), os.getpid())), [0]))
     for process in step.outputs[0]:
         os.kill(process, signal.SIGKILL)
     assert len(rows_of(pool, group, one_row, range(30))) == 10
 
 
-def test_body_that_leaves_its_round_is_an_error_and_one_that_discards_it_is_not(pool, group):
+def test_loop_body_must_take_or_discard_the_gradients(pool, group):
     with pytest.raises(gq.InvalidArgumentError, match="consume the step's gradients"):
         list(pool.apply(one_row, range(6)))
     steps = pool.apply(one_row, range(6))
@@ -257,7 +257,7 @@ def test_body_that_leaves_its_round_is_an_error_and_one_that_discards_it_is_not(
     assert (next(steps).number, group.take(3)["emb"].indices.tolist()) == (first.number + 1, [3, 4, 5])
 
 
-def test_load_is_followed_and_no_older_gradient_counts(server, tmp_path):
+def test_load_rewinds_the_step_number_and_drops_older_gradients(server, tmp_path):
     def late_once(batch):
         if batch == 8 and is_first_time(tmp_path, "late"):
             while not (tmp_path / "go").exists():
@@ -281,7 +281,7 @@ def test_load_is_followed_and_no_older_gradient_counts(server, tmp_path):
         assert np.flatnonzero(params.export("emb")[:, 0]).tolist() == [*range(8), 10]
 
 
-def test_weights_and_skipped_gradients_without_workers_on_a_local_group():
+def test_pool_without_workers_applies_weights_and_skips_nonfinite_gradients():
     group = gq.AccumulatorGroup({"w": gq.DenseSpec("float64", (1,), "MEAN_BY_WEIGHT")}, on_nonfinite="skip", **OPTIONS)
     with gq.WorkerPool(group, 0, batches_per_step=3) as pool:
         steps = pool.apply(lambda x: {"w": [x]}, [np.nan] * 4 + [2.0, 10.0], weight=lambda x: 3 if x == 10 else 1)
@@ -289,7 +289,7 @@ def test_weights_and_skipped_gradients_without_workers_on_a_local_group():
 
 
 @pytest.mark.slow
-def test_workers_get_the_key_of_a_server():
+def test_workers_get_the_servers_authkey():
     with gq.Server(authkey=b"secret") as server:
         group = server.group(MEMBERS, **OPTIONS)
         with gq.WorkerPool(group, 1) as pool:
@@ -310,22 +310,22 @@ def test_workers_get_the_key_of_a_server():
         (one_row, [0], {"timeout": -1}, "timeout"),
     ],
 )
-def test_bad_loop_is_rejected_and_leaves_no_gradient(pool, group, gradient_of, batches, options, words):
+def test_invalid_apply_raises_and_leaves_no_gradient(pool, group, gradient_of, batches, options, words):
     group.discard()
     with pytest.raises(gq.InvalidArgumentError, match=words):
         rows_of(pool, group, gradient_of, batches, **options)
     assert group.num_accumulated() == 0
 
 
-def test_module_that_workers_cannot_import_is_named(pool, monkeypatch):
+def test_error_names_the_module_that_workers_cannot_import(pool, monkeypatch):
     monkeypatch.setitem(sys.modules, "only_here", module := types.ModuleType("only_here"))
     exec("def gradient_of(batch): return {}", vars(module))
     with pytest.raises(gq.InvalidArgumentError, match=r"cannot import your code: ModuleNotFoundError: .*only_here"):
         next(pool.apply(module.gradient_of, [0]))
 
 
-def test_module_that_starts_a_pool_when_a_worker_imports_it_is_rejected(pool, monkeypatch, tmp_path):
-    """Each worker of that pool would import it, too, without end."""
+def test_starting_a_pool_at_import_time_in_a_worker_raises(pool, monkeypatch, tmp_path):
+    """The new pool's workers would import the module too, and recurse forever."""
     code = "def gradient_of(batch): return {}\n"
     start = f"with gq.Server() as s: gq.WorkerPool(s.group({{'a': gq.DenseSpec('float32')}}, **{OPTIONS}), 1).close()"
     (tmp_path / "trains_at_once.py").write_text(f"{code}import gradquorum as gq\n{start}")
@@ -336,7 +336,7 @@ def test_module_that_starts_a_pool_when_a_worker_imports_it_is_rejected(pool, mo
         next(pool.apply(module.gradient_of, [0]))
 
 
-def test_modules_of_the_user_have_the_chiefs_command_line_and_settings(pool, tmp_path, monkeypatch):
+def test_user_modules_see_the_chiefs_argv_and_settings(pool, tmp_path, monkeypatch):
     (tmp_path / "its_config.py").write_text(
         "import sys\nrate, options, _parsed = 1, {'depth': 1}, sys.argv[1:]\n"
         "def gradient_of(batch): return {}, (rate, options['depth'], _parsed)"
@@ -366,7 +366,7 @@ def test_second_loop_while_one_is_open_is_rejected(pool, group):
         ({}, {"worker_options": {"num_cpus": 1}}, "requires a Ray target"),
     ],
 )
-def test_bad_pool_is_rejected(server, options, arguments, words):
+def test_invalid_pool_arguments_are_rejected(server, options, arguments, words):
     group = gq.AccumulatorGroup(MEMBERS, **{"target": server, **OPTIONS, **options})
     with group, pytest.raises(gq.InvalidArgumentError, match=words):
         gq.WorkerPool(group, **{"num_workers": 1, **arguments})

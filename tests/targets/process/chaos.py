@@ -1,6 +1,6 @@
-"""The workers and the taker of the chaos test: processes of their own, any of which may be killed at any moment.
+"""The worker and taker processes of the chaos test. Any of them may be killed at any moment.
 
-Every gradient has rows that no other one has, so that what a take delivers tells which gradients are in it, each whole.
+Gradients have disjoint rows, so the result of a take shows which gradients it contains, and whether each is complete.
 """
 
 import contextlib
@@ -17,7 +17,7 @@ from gradquorum.targets.process.protocol.channel import ANSWER_SECONDS
 
 NAME = "chaos"
 NUM_WORKERS = 6
-TAKER = NUM_WORKERS  # its role; those of the workers are 0, 1, ...
+TAKER = NUM_WORKERS  # The taker's role. The workers have the roles 0, 1, ...
 MAX_SEQUENCES = 50_000
 MAX_ROWS = 6000
 
@@ -29,26 +29,26 @@ POINTS = {
     "between detach and acknowledge": (m.Acknowledge, "about to be sent"),
     "between acknowledge and its answer": (m.Acknowledge, "answered"),
 }
-"""Where a process can be made to kill itself: the message, and on which side of it."""
+"""The points at which a process can kill itself: a message type, and the stage of sending it."""
 
 
 @dataclass(frozen=True)
 class Board:
-    """What the processes tell each other, in shared memory. It pickles as handles."""
+    """State that the processes share through shared memory. It is pickled as handles."""
 
     stop: np.ndarray
     armed: np.ndarray
-    """For each role 1 + the number of the point where it is to kill itself, or 0."""
+    """For each role, 1 + the index of the point at which it must kill itself, or 0."""
     fired: np.ndarray
-    """For each point, how often that came about."""
+    """For each point, the number of kills there."""
     progress: np.ndarray
-    """For each role, what it has done."""
+    """For each role, the number of completed applies or takes."""
     recording: np.ndarray
-    """Whether the taker has, or is about to have, a round that it has not recorded."""
+    """Whether the taker has received, or is about to receive, a round that it has not recorded."""
     receipts: np.ndarray
-    """For each worker and sequence, the receipts that the worker has seen."""
+    """For each worker and sequence number, the number of receipts that the worker has seen."""
     taken: np.ndarray
-    """For each worker and sequence, the takes in which it was."""
+    """For each worker and sequence number, the number of takes that contained the gradient."""
 
     @classmethod
     def new(cls):
@@ -62,7 +62,7 @@ def worker_name(index):
 
 
 def num_rows(sequence):
-    """Some gradients travel in the message, some in shared memory of several sizes; the largest is lent to the log."""
+    """Return sizes that cover inline messages, several shared-memory sizes, and the zero-copy path."""
     return np.array([1, 30, 700, 90, MAX_ROWS])[sequence % 5]
 
 
@@ -73,7 +73,7 @@ def gradient(index, sequence):
 
 
 def record(board, taken):
-    """Write down which gradients a round holds. Each must be whole, and exact."""
+    """Record which gradients a round contains, and check that each is complete and exact."""
     keys, rows = np.divmod(taken.indices, MAX_ROWS)
     workers, sequences = np.divmod(keys, MAX_SEQUENCES)
     np.testing.assert_array_equal(taken.values, np.stack([sequences + 1, taken.indices % 97], axis=1))
@@ -86,7 +86,7 @@ def record(board, taken):
 
 
 def install_injector(board, role):
-    """Let this process kill itself at the point that it is armed for."""
+    """Make this process kill itself at the point that `board.armed` selects."""
     send = Client.send
 
     def injected(self, connection, message):
@@ -110,7 +110,7 @@ def install_injector(board, role):
 
 
 def work(board, address, index):
-    """Offer gradient after gradient, each numbered; go on where the last process of this name was."""
+    """Apply numbered gradients in a loop, resuming after this worker's last sequence number."""
     install_injector(board, index)
     acc, name = gq.attach(NAME, address), worker_name(index)
     sequence = acc.last_sequence(name) + 1
@@ -125,7 +125,7 @@ def work(board, address, index):
 
 
 def take(board, address):
-    """Take round after round, and record what is in it."""
+    """Take rounds in a loop, and record their gradients."""
     install_injector(board, TAKER)
     acc, rng = gq.attach(NAME, address), np.random.default_rng(os.getpid())
     while not board.stop:

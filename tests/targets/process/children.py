@@ -1,4 +1,4 @@
-"""What the tests run in processes of their own. Children that are spawned import this module, and nothing of pytest."""
+"""Functions that tests run in child processes. Spawned children import this module, so it must not import pytest."""
 
 import os
 import signal
@@ -13,22 +13,22 @@ def add(table, amount):
 
 
 def add_received(inbox, outbox, amount):
-    """Add to the table that comes through the inbox, then hand on the handle that this process makes of it."""
+    """Add to the table from the inbox, and put this process's handle for it in the outbox."""
     table = inbox.get()
     table[...] += amount
     outbox.put(table)
-    inbox.get()  # the handle is good as long as this process has the table
+    inbox.get()  # The handle is valid only while this process holds the table.
 
 
 def hold(table, connection):
-    """Say that the table is here, then keep it until told."""
+    """Send the table's first element, hold the table until a message arrives, and send the element again."""
     connection.send(float(table[0]))
     connection.recv()
     connection.send(float(table[0]))
 
 
 def fill_until(table, enough):
-    """Write numbers, each into the whole table, until told."""
+    """Fill the whole table with increasing values until `enough` is set."""
     while not enough:
         table[...] = table.version + 1
 
@@ -39,7 +39,7 @@ def fill_row(table, row, versions):
 
 
 class Killer:
-    """Values whose assignment kills the process in its midst."""
+    """A value that kills the process when it is assigned to a table."""
 
     def __array__(self, dtype=None, copy=None):
         os.kill(os.getpid(), signal.SIGKILL)
@@ -59,7 +59,7 @@ class _Raising:
 
 
 def half_written(call):
-    """Return values for a table of 4 x 2 which calls that when it comes to the last of them."""
+    """Return values for a 4 x 2 table that invoke `call` when the last element is converted."""
     values = np.full((4, 2), 9.0, object)
     values[3, 1] = _Raising(call)
     return values
@@ -70,7 +70,7 @@ def die_writing_half(table):
 
 
 def make_and_die(connection):
-    """Hand out the handle of a table, and be killed once it has been used."""
+    """Send a table's handle, and kill this process once the parent replies."""
     import gradquorum as gq
 
     table = gq.shared_table(4, "float32")
@@ -84,7 +84,7 @@ def make_and_die(connection):
 
 
 def host(connection, address, answer_seconds=None):
-    """Be a server until told; with short deadlines, say often that replies are to come."""
+    """Run a server until a message arrives. With `answer_seconds`, send heartbeats often enough for that timeout."""
     import gradquorum as gq
     from gradquorum.targets.process.server import peer, service
 
@@ -96,7 +96,7 @@ def host(connection, address, answer_seconds=None):
 
 
 def die_sending(kind):
-    """Let this process die as it is about to send a message of this kind."""
+    """Make this process kill itself just before it sends a message of this kind."""
     from gradquorum.targets.process.client.session import Client
 
     send = Client.send
@@ -128,7 +128,7 @@ def take_and_die(address, name, kind):
 
 
 def take_and_die_unanswered(address, name, how, seconds):
-    """Be killed when the answer to the acknowledgement has lain unread for so long."""
+    """Take a round, leave the reply to the acknowledgment unread for `seconds`, and then kill this process."""
     import gradquorum as gq
     from gradquorum.targets.process.client.session import Client
 
@@ -153,14 +153,14 @@ def take_then_die(address, name):
 
 
 def apply_in_a_late_thread(connection, address):
-    """Leave the work to a thread that begins it when this process has run its finalizers. Without address, serve."""
+    """Apply from a thread after this process has run its finalizers. Start a server if `address` is None."""
     import gradquorum as gq
 
     acc = gq.SparseConditionalAccumulator("float32", (5, 1), target=address or gq.Server().address)
 
     def work():
         threading.main_thread().join()
-        time.sleep(0.1)  # for a goodbye to arrive
+        time.sleep(0.1)  # Give a disconnect message time to arrive.
         connection.send(bool(acc.apply_grad([0], [[1.0]])))
 
     threading.Thread(target=work).start()
@@ -175,7 +175,7 @@ def take_by_coroutine(address, name):
 
 
 def be_worker(connection, address, name, worker):
-    """Join, say so, and apply once for each step that is sent."""
+    """Join as a worker, report that, and apply one gradient for each message until None arrives."""
     import gradquorum as gq
 
     acc = gq.attach(name, address)
@@ -188,7 +188,7 @@ def be_worker(connection, address, name, worker):
 
 
 def apply_numbered(address, name, worker, number):
-    """Apply so many gradients, numbered on from the last, and be killed."""
+    """Apply `number` gradients, resuming after the last sequence number, and then kill this process."""
     import gradquorum as gq
 
     acc = gq.attach(name, address)

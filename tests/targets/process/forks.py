@@ -1,4 +1,4 @@
-"""Programs that fork with handles of a server. `test_forks.py` runs each in a process of its own."""
+"""Programs that fork while they hold handles to a server. `test_forks.py` runs each in its own process."""
 
 import asyncio
 import faulthandler
@@ -23,7 +23,7 @@ WAYS = ["address", "server", "connect"]
 def start(work, *arguments):
     def run_for_a_while():
         faulthandler.register(signal.SIGALRM, sys.__stderr__, chain=True)
-        signal.alarm(int(TIMEOUT / 2))  # a child that hangs says where, and ends
+        signal.alarm(int(TIMEOUT / 2))  # A hung child prints its traceback and exits.
         work(*arguments)
 
     process = context.Process(target=run_for_a_while)
@@ -52,7 +52,7 @@ def children_apply_while_the_parent_waits(server, target):
     group = gq.AccumulatorGroup(
         {"a": gq.SparseSpec("float32", (5, 1)), "b": gq.DenseSpec("float32", ())}, target=target
     )
-    dense.apply_grad(np.full(20000, 2, "float32"))  # the parent has a block of shared memory
+    dense.apply_grad(np.full(20000, 2, "float32"))  # This gives the parent a block of shared memory.
     future = acc.submit_take(4)
 
     def work(value):
@@ -122,7 +122,7 @@ def replicas_train(server, target):
             for _ in worker:
                 worker.apply(([0], [[number - table[0, 0]]]))
                 if number == 2:
-                    return  # closes its own handle, not the training
+                    return  # This closes only the child's handle, and training continues.
 
     acc = sparse(target, expected_workers=3, max_per_worker=1)
     with gq.SyncReplicas(acc, "all", num_workers=3, update=update) as sync:
@@ -150,7 +150,7 @@ def end_of_a_child_disturbs_nothing(server, target):
                         pass
                 del acc, worker
                 gc.collect()
-                sys.exit(7)  # through the callers' with blocks, and all exit handlers
+                sys.exit(7)  # This runs the callers' context managers and all exit handlers.
             assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == (-9 if ending == "kill" else 7)
     wait_until(lambda: gq.attach("emb", server).num_workers == 1)
     assert worker.apply_grad([0], [[1.0]])
@@ -164,7 +164,7 @@ def workers_of_the_parent_are_refused_with_a_cure(server, target):
     acc = sparse(target, expected_workers=2, max_per_worker=1)
     sync = gq.SyncReplicas(acc, 2, num_workers=2, update=print)
     plain, replica = acc.worker(0), sync.worker(1)
-    replica.apply(([0], [[1.0]]))  # its next `begin` waits
+    replica.apply(([0], [[1.0]]))  # The replica's next `begin` will block.
 
     def work():
         for call in plain.begin, lambda: plain.apply_grad([0], [[1.0]]), lambda: list(replica):

@@ -1,15 +1,15 @@
-"""Servers with a folder, for the tests of checkpoints."""
+"""Servers with a checkpoint folder, for the checkpoint tests."""
 
 import shutil
 from contextlib import contextmanager
 
 import gradquorum as gq
 
-LATE = 1e6  # seconds: not before this test is over
+LATE = 1e6  # An interval in seconds that outlasts any test.
 
 
 def sparse(server, name="emb", shape=(10, 1), **options):
-    """Make a handle that reaches the server as those of other processes do."""
+    """Return a handle that connects over the socket, as handles in other processes do."""
     return gq.SparseConditionalAccumulator("float32", shape, name, target=server.address, **options)
 
 
@@ -21,7 +21,7 @@ def serving(folder, every=LATE):
 
 @contextmanager
 def after_a_crash_now(folder):
-    """A server of what would be in the folder if the server were killed at this moment."""
+    """Start a server on a copy of the folder, as if the original server had been killed now."""
     copy = copied(folder, "copy")
     try:
         with serving(copy) as server:
@@ -31,11 +31,11 @@ def after_a_crash_now(folder):
 
 
 def copied(folder, name):
-    """Copy what a crash would leave at this moment; not what is half written, which may be renamed meanwhile."""
+    """Copy the folder as a crash would leave it. Skip temporary files, which may be renamed during the copy."""
     copy = folder.with_name(name)
     return shutil.copytree(folder, copy, ignore=shutil.ignore_patterns("*.gradquorum.tmp"))
 
 
 def files(folder):
-    """Return the names of the files there, without the one that the server locks."""
+    """Return the file names in the folder, except for the server's lock file."""
     return sorted(path.name for path in folder.iterdir() if path.name != ".gradquorum.lock")

@@ -1,4 +1,4 @@
-"""What processes may leave behind: descriptors, threads, children, memory."""
+"""Leak detection for descriptors, threads, child processes and shared memory."""
 
 import contextlib
 import gc
@@ -15,7 +15,7 @@ SETTLE_SECONDS = 5.0
 
 
 def start_helpers():
-    """Start what stays until the end of the program: multiprocessing's helpers and the library's few threads."""
+    """Start the processes and threads that live until exit, so that they do not count as leaks."""
     with gq.SparseConditionalAccumulator("float32") as acc:
         future = acc.submit_take(1)
         acc.apply_grad([0], [[1.0]])
@@ -28,7 +28,7 @@ def start_helpers():
 
 
 def descriptors():
-    """Return what each open descriptor of this process is of."""
+    """Return the target of each open descriptor of this process."""
     found = []
     for descriptor in os.listdir("/proc/self/fd"):
         with contextlib.suppress(OSError):
@@ -37,12 +37,12 @@ def descriptors():
 
 
 def shared_files():
-    """Return the files of ours in shared memory: other programs of the machine have files there, too."""
+    """Return our files in /dev/shm, which other programs also use."""
     return sorted(name for name in os.listdir("/dev/shm") if "gradquorum" in name)
 
 
 def _children():
-    """Return the processes that this one has started, those not waited for included."""
+    """Return the PIDs of this process's children, including zombies."""
     children = Path(f"/proc/self/task/{os.getpid()}/children").read_text()
     return sorted(int(child) for child in children.split())
 
@@ -59,7 +59,7 @@ def _now():
 
 
 def leftovers(before=None):
-    """Return what there is of each kind; with what there was before, wait a short while, and return what is new."""
+    """Return the current resources by kind. Given `before`, wait briefly for cleanup and return only new ones."""
     now = _now()
     if before is None:
         return now

@@ -1,6 +1,6 @@
-"""The workers and the taker of the test of restarts: they outlive the server, and go on with the next one.
+"""The workers and the taker of the restart test. They outlive the server, and continue with its replacement.
 
-A worker asks where to go on. The taker knows by its step whether a round comes again.
+A worker resumes after its last sequence number. The taker recognizes a redelivered round by its step.
 """
 
 import contextlib
@@ -19,30 +19,30 @@ from tests.targets.process import chaos
 NUM_WORKERS = 4
 TAKER = NUM_WORKERS
 
-BEFORE, AFTER = 1, 2  # the acknowledgement of a round
+BEFORE, AFTER = 1, 2  # Relative to the acknowledgment of a round.
 
 
 @dataclass(frozen=True)
 class Board:
-    """What the processes tell each other, in shared memory. It pickles as handles."""
+    """State that the processes share through shared memory. It is pickled as handles."""
 
     stop: np.ndarray
     pause: np.ndarray
-    """Whether the taker is to leave rounds alone."""
+    """Whether the taker must pause."""
     strike: np.ndarray
-    """At which side of its next acknowledgement the taker is to kill the server: `BEFORE`, `AFTER` or 0."""
+    """When the taker must kill the server: `BEFORE` or `AFTER` its next acknowledgment, or 0 for never."""
     server: np.ndarray
-    """The number of the server's process."""
+    """The server's PID."""
     progress: np.ndarray
-    """For each role, what it has done."""
+    """For each role, the number of completed applies or takes."""
     next_step: np.ndarray
-    """That of the round which the taker has not had yet."""
+    """The step of the next new round."""
     num_again: np.ndarray
-    """Rounds that came again."""
+    """The number of redelivered rounds."""
     num_resent: np.ndarray
-    """For each worker, gradients that had been accepted, and were sent again to the next server."""
+    """For each worker, the number of accepted gradients that it resent to the next server."""
     taken: np.ndarray
-    """For each worker and sequence, the rounds in which it was, those that came again not counted."""
+    """For each worker and sequence number, the number of rounds that contained it, excluding redeliveries."""
 
     @classmethod
     def new(cls):
@@ -51,7 +51,7 @@ class Board:
 
 
 def reach(board, address):
-    """Return a handle on the round, once there is a server."""
+    """Wait for a server, and return a handle to the accumulator."""
     while not board.stop:
         with contextlib.suppress(gq.UnavailableError):
             return gq.SparseConditionalAccumulator("int64", (None, 2), chaos.NAME, reduction_type="SUM", target=address)
@@ -60,7 +60,7 @@ def reach(board, address):
 
 
 def work(board, address, index):
-    """Offer gradient after gradient, each numbered."""
+    """Apply numbered gradients in a loop."""
     name, accepted = chaos.worker_name(index), -1
     while not board.stop:
         acc = reach(board, address)
@@ -78,7 +78,7 @@ def work(board, address, index):
 
 
 def take(board, address):
-    """Take round after round, and record what is in it."""
+    """Take rounds in a loop, and record their gradients."""
     install_striker(board)
     rng = np.random.default_rng(os.getpid())
     while not board.stop:
@@ -96,9 +96,9 @@ def take(board, address):
 
 
 def receive(board, taken):
-    if taken.step < board.next_step:  # the server died before it heard that this had arrived
+    if taken.step < board.next_step:  # The server died before it received the acknowledgment.
         workers, sequences = np.divmod(np.unique(taken.indices // chaos.MAX_ROWS), chaos.MAX_SEQUENCES)
-        np.testing.assert_array_equal(board.taken[workers, sequences], 1)  # whole and alone
+        np.testing.assert_array_equal(board.taken[workers, sequences], 1)  # The round has no new gradients.
         assert taken.step == board.next_step - 1
         assert len(workers) == taken.num_gradients
         board.num_again[()] += 1
@@ -109,7 +109,7 @@ def receive(board, taken):
 
 
 def install_striker(board):
-    """Let this process kill the server when it is told to."""
+    """Make this process kill the server when `board.strike` requests it."""
     send = Client.send
 
     def striking(self, connection, message):

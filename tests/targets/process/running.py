@@ -1,4 +1,4 @@
-"""How the tests start processes, and see them end."""
+"""Helpers that start child processes and wait for them."""
 
 import multiprocessing
 import os
@@ -15,7 +15,7 @@ def start(target, *arguments, method="forkserver"):
 
 
 def start_connected(target, *arguments, method="forkserver"):
-    """Start a process whose first argument is a connection to us; return both."""
+    """Start a process whose first argument is a pipe, and return the process and our end of the pipe."""
     here, there = multiprocessing.Pipe()
     process = start(target, there, *arguments, method=method)
     there.close()

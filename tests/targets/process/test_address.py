@@ -1,4 +1,4 @@
-"""Where a server may be made, and what a client is told where there is none."""
+"""Server addresses: validation, file cleanup, and the errors that a client gets without a server."""
 
 import os
 import pickle
@@ -17,18 +17,18 @@ from gradquorum.targets.process.protocol.address import Address
 from tests.support import cut_off
 
 
-def test_server_in_a_folder_that_is_not_there_expect_it_made_for_this_user_only(tmp_path):
+def test_server_creates_a_missing_folder_with_mode_0700(tmp_path):
     folder = tmp_path / "my-run"
     with gq.Server(folder / "server") as server:
         assert stat.S_IMODE(folder.stat().st_mode) == 0o700
         acc = gq.SparseConditionalAccumulator("float32", (5, 1), "emb", target=server.address)
         assert acc.apply_grad([1], [[1.0]])
     assert not list(folder.iterdir())
-    with gq.Server(folder / "server"):  # and where it is there
+    with gq.Server(folder / "server"):  # The folder exists this time.
         pass
 
 
-def test_server_without_an_address_expect_one_also_where_temporary_files_have_long_paths(tmp_path, monkeypatch):
+def test_default_address_works_with_a_long_temp_dir_path(tmp_path, monkeypatch):
     folder = tmp_path / ("x" * 100)
     folder.mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(folder))
@@ -39,7 +39,7 @@ def test_server_without_an_address_expect_one_also_where_temporary_files_have_lo
     assert not list(folder.iterdir())
 
 
-def test_server_below_a_folder_that_is_not_there_expect_which_one_and_what_to_do(tmp_path):
+def test_error_for_a_missing_parent_folder_suggests_mkdir(tmp_path):
     folder = tmp_path / "a" / "b"
     with pytest.raises(gq.InvalidArgumentError, match=f"the folder {folder} does not exist.*mkdir -p {folder}"):
         gq.Server(folder / "server")
@@ -47,8 +47,9 @@ def test_server_below_a_folder_that_is_not_there_expect_which_one_and_what_to_do
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # Ctrl-C in a callback is only printed
-def test_server_whose_start_ctrl_c_interrupted_at_any_moment_leaves_its_address_to_the_next(tmp_path):
+# Python only prints Ctrl-C in callbacks.
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+def test_address_is_reusable_after_ctrl_c_at_any_point_of_startup(tmp_path):
     moment, made = 0, []
     while cut_off(lambda: made.append(gq.Server(tmp_path / "server")), moment, events=("call", "c_return")):
         while made:
@@ -59,7 +60,7 @@ def test_server_whose_start_ctrl_c_interrupted_at_any_moment_leaves_its_address_
     assert moment > 100
 
 
-def test_server_when_it_cannot_listen_expect_no_folder_left(tmp_path, monkeypatch):
+def test_server_leaves_no_folder_if_listen_fails(tmp_path, monkeypatch):
     def refuse(_):
         raise OSError("no descriptors")
 
@@ -69,17 +70,17 @@ def test_server_when_it_cannot_listen_expect_no_folder_left(tmp_path, monkeypatc
     assert not list(tmp_path.iterdir())
 
 
-def test_client_when_there_is_no_server_expect_how_to_start_one(tmp_path):
+def test_error_for_a_missing_server_says_how_to_start_one(tmp_path):
     with pytest.raises(gq.UnavailableError, match=f"has ended or.*gradquorum serve --address {tmp_path}/server"):
         gq.SparseConditionalAccumulator("float32", (5, 1), "emb", target=tmp_path / "server")
 
 
-def test_client_given_the_folder_of_an_address_expect_to_be_told(tmp_path):
+def test_error_says_when_the_address_is_a_folder(tmp_path):
     with gq.Server(tmp_path / "server"), pytest.raises(gq.UnavailableError, match="this is a folder"):
         gq.attach("emb", tmp_path)
 
 
-def test_address_in_the_home_folder_is_found_by_all(tmp_path, monkeypatch):
+def test_tilde_in_an_address_is_expanded_by_server_and_client(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     with gq.Server("~/my-run/server") as server:
         assert server.address == f"{tmp_path}/my-run/server"
@@ -88,79 +89,79 @@ def test_address_in_the_home_folder_is_found_by_all(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(("key", "got"), [("secret", "got str"), (b"", "got b''")])
-def test_key_that_is_none_expect_its_type_and_never_the_key(tmp_path, key, got):
+def test_error_for_an_invalid_authkey_does_not_reveal_it(tmp_path, key, got):
     with pytest.raises(gq.InvalidArgumentError, match=f"authkey: expected non-empty bytes.*{got}$") as caught:
         gq.Server(tmp_path / "server", authkey=key)
     assert "secret" not in str(caught.value)
 
 
 @pytest.mark.parametrize("wrong", [b"another", None])
-def test_connect_with_a_wrong_key_is_rejected_also_when_connected_and_changes_nothing(tmp_path, wrong):
+def test_connect_with_a_wrong_key_raises_and_keeps_the_existing_connection(tmp_path, wrong):
     with gq.Server(tmp_path / "server", authkey=b"secret") as server:
         gq.connect(server.address, b"secret")
         try:
             with pytest.raises(gq.UnavailableError, match="key"):
                 gq.connect(server.address, wrong)
             acc = gq.SparseConditionalAccumulator("float32", (5, 1))
-            with ThreadPoolExecutor(1) as pool:  # over a new connection
+            with ThreadPoolExecutor(1) as pool:  # A new thread uses a new connection.
                 assert pool.submit(acc.apply_grad, [1], [[1.0]]).result()
         finally:
             gq.connect("local")
 
 
-def test_attach_without_a_target_expect_what_to_give():
+def test_error_for_attach_without_a_target_says_what_to_pass():
     with pytest.raises(gq.InvalidArgumentError, match=r"no open accumulator.*target=.*gradquorum\.connect"):
         gq.attach("nothing of that name")
 
 
-def test_attach_to_a_round_that_nobody_kept_expect_why_it_is_gone():
+def test_error_for_attach_explains_that_the_last_handle_was_closed():
     with gq.Server() as server:
         server.accumulator("float32", (5, 1), "emb")
         with pytest.raises(gq.InvalidArgumentError, match="is removed when its last handle is closed"):
             gq.attach("emb", server.address)
 
 
-def test_target_that_is_a_name_expect_an_absolute_path():
+def test_error_for_a_bare_name_as_target_suggests_a_path():
     with pytest.raises(gq.InvalidArgumentError, match=r"a path that contains '/'.*pass './server'.*got 'server'"):
         gq.SparseConditionalAccumulator("float32", (5, 1), "emb", target="server")
 
 
 @pytest.mark.parametrize("address", [5, b"/tmp/server", ["/tmp/server"]])
-def test_address_that_is_no_path_is_rejected_by_all_that_take_one(address):
+def test_non_path_address_is_rejected_by_server_and_connect(address):
     for call in (gq.Server, gq.connect):
         with pytest.raises(gq.InvalidArgumentError, match="address: expected a path, got "):
             call(address)
 
 
 @pytest.mark.parametrize("url", ["grpc://localhost:2222", "tcp://10.0.0.1:80/server"])
-def test_address_that_is_a_url_is_rejected_by_all_that_take_one_and_told_what_is_for_several_machines(url):
+def test_url_address_is_rejected_with_a_hint_to_use_ray(url):
     for call in (gq.Server, gq.connect, lambda target: gq.attach("emb", target)):
         with pytest.raises(gq.InvalidArgumentError, match=f"got the URL '{url}'.*pass target='ray'"):
             call(url)
 
 
-def test_connect_to_ray_expect_what_to_write_instead():
+def test_connect_to_ray_suggests_the_target_argument():
     words = "expected the address of a server; to use Ray, pass target='ray'"
     with pytest.raises(gq.InvalidArgumentError, match=words):
         gq.connect("ray")
 
 
-def test_server_does_not_pickle_and_names_its_address(server):
+def test_pickling_a_server_raises_and_suggests_sending_its_address(server):
     with pytest.raises(TypeError, match="send its address"):
         pickle.dumps(server)
 
 
-def test_server_that_ends_leaves_the_files_of_one_that_took_its_place(tmp_path):
+def test_closing_a_server_keeps_the_files_of_its_replacement(tmp_path):
     path = tmp_path / "run" / "server"
     with gq.Server(path) as old:
-        shutil.rmtree(path.parent)  # as who cleans /tmp does
+        shutil.rmtree(path.parent)  # Simulate a cleanup of /tmp.
         with gq.Server(path) as new:
             old.close()
             assert gq.SparseConditionalAccumulator("float32", target=new.address).num_accumulated() == 0
         assert not any(path.parent.iterdir())
 
 
-def test_directory_of_a_killed_server_without_an_address_is_removed_by_the_next():
+def test_new_server_removes_the_temp_dir_of_a_killed_server():
     directories = [tempfile.mkdtemp(prefix="gradquorum-") for _ in range(2)]
     for directory in directories:
         Path(directory, "server.key").touch()
@@ -172,7 +173,7 @@ def test_directory_of_a_killed_server_without_an_address_is_removed_by_the_next(
     shutil.rmtree(directories[1])
 
 
-def test_client_of_a_server_that_has_ended_is_told_so_and_not_to_start_one_where_it_was():
+def test_error_for_a_closed_temporary_server_does_not_suggest_a_restart():
     with gq.Server() as server:
         address = server.address
     with pytest.raises(gq.UnavailableError, match=r"it has ended$"):
@@ -180,14 +181,14 @@ def test_client_of_a_server_that_has_ended_is_told_so_and_not_to_start_one_where
 
 
 def dead_directory(folder=None):
-    """Make what a killed server has left."""
+    """Create the directory that a killed server would leave behind."""
     directory = Path(tempfile.mkdtemp(prefix="gradquorum-", dir=folder))
     Path(directory, "server.key").touch()
     os.utime(Path(directory, "server.key"), (0, 0))
     return directory
 
 
-def test_files_of_the_user_beside_a_killed_server_stay():
+def test_cleanup_keeps_user_files_in_a_killed_servers_directory():
     directory = dead_directory()
     kept = Path(directory, "rounds")
     kept.touch()
@@ -196,16 +197,14 @@ def test_files_of_the_user_beside_a_killed_server_stay():
     shutil.rmtree(directory)
 
 
-def test_directory_of_a_killed_server_is_removed_also_where_temporary_files_have_another_folder_now(
-    tmp_path, monkeypatch
-):
+def test_killed_servers_directory_is_removed_after_the_temp_dir_changed(tmp_path, monkeypatch):
     directory = dead_directory("/tmp")
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     gq.Server().close()
     assert not directory.exists()
 
 
-def test_pipe_that_somebody_has_put_in_the_place_of_a_key_is_not_waited_for(tmp_path):
+def test_fifo_in_place_of_the_key_file_does_not_block(tmp_path):
     directory = dead_directory()
     key = Path(directory, "server.key")
     key.unlink()
@@ -219,7 +218,7 @@ def test_pipe_that_somebody_has_put_in_the_place_of_a_key_is_not_waited_for(tmp_
 
 
 @pytest.mark.parametrize("content", [b"-----BEGIN PRIVATE KEY-----", bytes(32)])
-def test_file_of_others_in_the_place_of_the_key_is_rejected_and_stays(tmp_path, content):
+def test_server_does_not_overwrite_an_unrelated_key_file(tmp_path, content):
     key = tmp_path / "server.key"
     key.write_bytes(content)
     key.chmod(0o640)
@@ -228,25 +227,25 @@ def test_file_of_others_in_the_place_of_the_key_is_rejected_and_stays(tmp_path, 
     assert (key.read_bytes(), stat.S_IMODE(key.stat().st_mode)) == (content, 0o640)
 
 
-def test_address_at_which_another_program_listens_is_rejected(tmp_path):
+def test_address_used_by_another_program_is_rejected(tmp_path):
     with socket.socket(socket.AF_UNIX) as other:
         other.bind(str(tmp_path / "server"))
         other.listen()
         with pytest.raises(gq.InvalidArgumentError, match="another program listens"):
             gq.Server(tmp_path / "server")
         assert [path.name for path in tmp_path.iterdir()] == ["server"]
-    with gq.Server(tmp_path / "server"):  # of a program that has ended
+    with gq.Server(tmp_path / "server"):  # The other program has exited, and left its socket file.
         pass
 
 
-def test_server_whose_key_was_tidied_away_keeps_its_address(tmp_path):
+def test_server_keeps_its_address_after_its_key_file_is_deleted(tmp_path):
     with gq.Server(tmp_path / "server"):
         (tmp_path / "server.key").unlink()
         with pytest.raises(gq.InvalidArgumentError, match="another program listens"):
             gq.Server(tmp_path / "server")
 
 
-def test_files_of_a_server_do_not_grow_old(tmp_path):
+def test_refresh_updates_the_mtime_of_the_servers_files(tmp_path):
     with gq.Server(tmp_path / "server") as server:
         for path in tmp_path.iterdir():
             os.utime(path, (0, 0))
@@ -254,7 +253,7 @@ def test_files_of_a_server_do_not_grow_old(tmp_path):
         assert all(path.stat().st_mtime for path in tmp_path.iterdir())
 
 
-def test_server_of_another_user_gets_nothing_unless_its_key_was_given(tmp_path, monkeypatch):
+def test_client_rejects_another_users_server_without_an_explicit_key(tmp_path, monkeypatch):
     with gq.Server(tmp_path / "server") as server:
         monkeypatch.setattr(address, "_ROOT", -1)
         monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
@@ -267,7 +266,7 @@ def test_server_of_another_user_gets_nothing_unless_its_key_was_given(tmp_path, 
             gq.connect("local")
 
 
-def test_key_file_that_another_user_has_made_is_not_used(tmp_path, monkeypatch):
+def test_key_file_owned_by_another_user_is_rejected(tmp_path, monkeypatch):
     (tmp_path / "server.key").touch()
     monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
     with pytest.raises(gq.InvalidArgumentError, match="key file would overwrite"):

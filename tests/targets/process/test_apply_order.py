@@ -1,4 +1,4 @@
-"""In which order a gradient goes to the server, and that its sum has the same bits whatever that order is."""
+"""The order in which a gradient's rows are sent to the server. The sum is bitwise identical for any order."""
 
 import numpy as np
 import pytest
@@ -10,13 +10,13 @@ from gradquorum.targets.process.protocol.layout import arrays_of
 
 DIM = 64
 SMALL, LARGE = 16, 1024
-"""Rows of gradients of 4 KiB and more, below and above what the server lends."""
+"""Row counts for gradients of at least 4 KiB, below and above the server's zero-copy threshold."""
 RNG = np.random.default_rng(5)
 
 
 @pytest.fixture
 def sent(monkeypatch):
-    """The ids of every gradient, as they were written for the server."""
+    """Record the ids of every gradient, in the order in which they are sent to the server."""
     ids = []
 
     def send(self, parts, num_bytes, write_to, options):
@@ -32,7 +32,7 @@ def sent(monkeypatch):
 
 
 def ids_of(num_rows, repeated):
-    """Return ids that do not ascend."""
+    """Return unsorted ids."""
     ids = RNG.choice(10_000, num_rows, replace=False)
     ids[0], ids[-1] = 10_001, 10_000
     if repeated:
@@ -50,13 +50,13 @@ def values_of(num_rows):
     ("num_rows", "repeated", "ordered"),
     [(SMALL, False, False), (SMALL, True, True), (LARGE, False, True), (LARGE, True, True)],
 )
-def test_worker_sorts_gradients_that_are_borrowed_or_have_repeats(
+def test_worker_sorts_zero_copy_gradients_and_those_with_duplicate_ids(
     engine, server, sent, num_rows, repeated, ordered, plain
 ):
     ids, rows = ids_of(num_rows, repeated), values_of(num_rows)
     with gq.SparseConditionalAccumulator("float32", (None, DIM), engine=engine, target=server.address) as acc:
         assert acc.apply_grad(ids, rows if plain else rows.tolist())
-    ordered = ordered or (plain and engine == "native")  # which checks it as a block, and that is in order
+    ordered = ordered or (plain and engine == "native")  # The native fast path builds a sorted block.
     np.testing.assert_array_equal(sent, [np.unique(ids) if ordered else ids])
 
 
@@ -89,7 +89,7 @@ def test_group_is_borrowed_or_copied_as_a_whole(server, sent):
     np.testing.assert_array_equal(alone, ids)
 
 
-def test_small_gradients_written_to_a_large_block_keep_to_the_budget_of_the_server():
+def test_small_gradients_in_a_large_block_respect_the_server_budget():
     most = 1 << 20
     rows, ids = np.ones((LARGE, DIM), np.float32), ids_of(LARGE // 4, repeated=False)
     with gq.Server(max_bytes=most) as server:
@@ -97,20 +97,20 @@ def test_small_gradients_written_to_a_large_block_keep_to_the_budget_of_the_serv
         with gq.attach("small", server.address) as worker:
             assert worker.apply_grad(np.arange(LARGE), rows)
             acc.take_grad(1)
-            assert worker.apply_grad([0], rows[:1], local_step=None)  # hears that its block is free
+            assert worker.apply_grad([0], rows[:1], local_step=None)  # The reply frees the block.
             with pytest.raises(gq.ResourceExhaustedError):
                 for _ in range(100):
                     worker.apply_grad(ids, rows[: len(ids)], local_step=None)
-            assert server._service.budget.held_bytes <= most + rows.nbytes  # the block that is read counts once only
+            assert server._service.budget.held_bytes <= most + rows.nbytes  # The block in use counts only once.
 
 
 @pytest.mark.parametrize("num_rows", [SMALL + 1, LARGE])
 @pytest.mark.parametrize("options", [{}, {"on_full": "block", "max_bytes": 1 << 24}])
-def test_gradients_that_go_through_one_block_do_not_change_each_other(engine, num_rows, options):
+def test_gradients_reusing_one_block_do_not_overwrite_each_other(engine, num_rows, options):
     ids = np.arange(num_rows)
     specs = {"table": gq.SparseSpec("float32", (None, DIM)), "bias": gq.DenseSpec("float32", (num_rows, DIM))}
     with (
-        gq.Server() as server,  # of its own: there are no larger blocks from before
+        gq.Server() as server,  # A new server has no larger blocks from earlier tests.
         gq.ConditionalAccumulator("float32", (num_rows, DIM), engine=engine, target=server.address, **options) as dense,
         gq.SparseConditionalAccumulator("float32", (None, DIM), engine=engine, target=server.address, **options) as acc,
         gq.AccumulatorGroup(specs, engine=engine, target=server.address, **options) as group,
@@ -126,7 +126,7 @@ def test_gradients_that_go_through_one_block_do_not_change_each_other(engine, nu
 
 @pytest.mark.parametrize("num_rows", [1, LARGE])
 @pytest.mark.parametrize("num_bytes", [messages.MAX_TEXT_BYTES, messages.MAX_MESSAGE_BYTES])
-def test_worker_whose_name_no_server_reads_is_told_so_and_nothing_has_changed(server, num_rows, num_bytes):
+def test_too_long_worker_name_is_rejected_without_side_effects(server, num_rows, num_bytes):
     ids, rows = np.arange(num_rows), np.ones((num_rows, DIM), np.float32)
     with gq.SparseConditionalAccumulator("float32", (None, DIM), target=server.address) as acc:
         assert acc.apply_grad(ids, rows, worker=1)
@@ -137,14 +137,14 @@ def test_worker_whose_name_no_server_reads_is_told_so_and_nothing_has_changed(se
         ):
             with pytest.raises(gq.InvalidArgumentError, match=r"at most .* bytes per name or worker.*shorter"):
                 call("w" * num_bytes)
-        longest = "w" * (messages.MAX_TEXT_BYTES - 1)  # a byte says that it is a text
+        longest = "w" * (messages.MAX_TEXT_BYTES - 1)  # One byte marks the name as a string.
         assert acc.apply_grad(ids, rows, worker=longest)
         assert acc.take_grad(2).workers == (1, longest)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("num_members", [messages.MAX_MEMBERS, messages.MAX_MEMBERS + 1])
-def test_group_of_more_members_than_a_server_reads_is_rejected_and_the_session_continues(server, num_members):
+def test_group_with_too_many_members_is_rejected_and_the_session_continues(server, num_members):
     specs = {f"{number}": gq.DenseSpec("float32", ()) for number in range(num_members)}
     with gq.SparseConditionalAccumulator("float32", target=server.address) as acc:
         if num_members > messages.MAX_MEMBERS:
@@ -157,7 +157,7 @@ def test_group_of_more_members_than_a_server_reads_is_rejected_and_the_session_c
         assert acc.num_accumulated() == 0
 
 
-def test_round_whose_name_no_server_reads_is_rejected_and_the_session_continues(server):
+def test_too_long_accumulator_name_is_rejected_and_the_session_continues(server):
     with gq.SparseConditionalAccumulator("float32", target=server.address) as acc:
         with pytest.raises(gq.InvalidArgumentError, match="at most 262144 bytes per name or worker"):
             gq.attach("n" * (messages.MAX_TEXT_BYTES + 1), server.address)

@@ -1,4 +1,4 @@
-"""What a server may hold (`max_bytes`), how an apply waits for room in it, and what idle clients cost."""
+"""The server's memory budget (`max_bytes`), applies that wait for memory, and the cost of idle clients."""
 
 import os
 import signal
@@ -19,7 +19,7 @@ from tests.targets.process.rows import ROWS, sparse
 from tests.targets.process.running import exit_code, start_connected
 
 
-def test_max_bytes_of_a_server_rejects_what_does_not_fit_and_loses_nothing(tmp_path):
+def test_server_rejects_gradients_over_max_bytes_and_loses_nothing(tmp_path):
     with gq.Server(tmp_path / "server", max_bytes=100_000) as server:
         acc, other = sparse(server.address, compact=False), sparse(server.address)
         count = 0
@@ -28,7 +28,7 @@ def test_max_bytes_of_a_server_rejects_what_does_not_fit_and_loses_nothing(tmp_p
                 accept(acc, np.arange(1000), ROWS)
                 count += 1
         assert 1 <= count < 10
-        assert server._service.budget.held_bytes <= 100_000  # with the block that the last one was copied from
+        assert server._service.budget.held_bytes <= 100_000  # This includes the last gradient's source block.
         with pytest.raises(gq.ResourceExhaustedError):
             other.apply_grad(np.arange(1000), ROWS)
         assert acc.num_accumulated() == count
@@ -40,14 +40,14 @@ def test_max_bytes_of_a_server_rejects_what_does_not_fit_and_loses_nothing(tmp_p
             other.apply_grad(np.arange(10_000), np.ones((10_000, *ROWS.shape[1:]), np.float32))
 
 
-def test_max_bytes_of_a_server_may_be_any_integer_and_no_other_number():
+def test_server_max_bytes_must_be_an_integer():
     with gq.Server(max_bytes=np.int64(100)) as server:
         assert server._service.budget.max_bytes == 100
     with pytest.raises(gq.InvalidDTypeError, match="max_bytes: expected an integer, got 1000000000"):
         gq.Server(max_bytes=1e9)
 
 
-def test_memory_borrowed_from_a_client_that_has_gone_counts_once(tmp_path):
+def test_memory_borrowed_from_a_dead_client_counts_once(tmp_path):
     with gq.Server(tmp_path / "server", max_bytes=600_000) as server:
         service, rows = server._service, np.ones((9000, 4), np.float32)
         hosted = server.accumulator("float32", (None, 4), "emb", compact=False)
@@ -61,7 +61,7 @@ def test_memory_borrowed_from_a_client_that_has_gone_counts_once(tmp_path):
         assert hosted.take_grad(2, timeout=0).num_gradients == 2
 
 
-def test_ids_of_gradients_that_are_borrowed_are_copied_and_count(tmp_path):
+def test_copied_ids_of_zero_copy_gradients_count_toward_the_budget(tmp_path):
     with gq.Server(tmp_path / "server") as server:
         acc = gq.SparseConditionalAccumulator("float32", (None, 1), target=server.address, compact=False)
         for _ in range(3):
@@ -69,25 +69,25 @@ def test_ids_of_gradients_that_are_borrowed_are_copied_and_count(tmp_path):
         assert server._service.budget.held_bytes >= server._service.budget.memory.num_bytes + 3 * 20_000 * 8
 
 
-def test_what_rounds_hold_in_blocks_hides_no_copies(server, run_thread):
+def test_budget_counts_copies_in_addition_to_shared_blocks(server, run_thread):
     service, rows = server._service, np.ones((100_000, 4), np.float32)
     acc, other = (sparse(server.address, compact=False) for _ in range(2))
     run_thread(accept, other, np.arange(4000), rows[:4000]).result()
     copied = service.budget.held_bytes - service.budget.memory.num_bytes
     assert copied >= 4000 * (8 + 16)
-    for size in (100_000, 1, 6000):  # the last one is written to the block of the first
+    for size in (100_000, 1, 6000):  # The last gradient reuses the block of the first.
         accept(acc, np.arange(size), rows[:size])
         assert service.budget.held_bytes >= service.budget.memory.num_bytes + copied
         acc.take_grad(1)
         assert (
             service.budget.held_bytes >= service.budget.memory.num_bytes + copied
-        )  # also while the round may be given back
+        )  # This also holds while the take can be retracted.
 
 
-def test_gradient_that_comes_while_memory_is_counted_counts_once(server, monkeypatch):
+def test_gradient_arriving_during_memory_accounting_counts_once(server, monkeypatch):
     service, rows, calls = server._service, np.ones((20_000, 4), np.float32), []
     acc, all_rounds = sparse(server.address), service.rounds.all
-    for size in (20_000, 1):  # leaves a block that the next one is written to
+    for size in (20_000, 1):  # This leaves a block for the next gradient to reuse.
         accept(acc, np.arange(size), rows[:size])
         acc.take_grad(1)
 
@@ -108,7 +108,7 @@ def test_gradient_that_comes_while_memory_is_counted_counts_once(server, monkeyp
     [(20_000, gq.ResourceExhaustedError), (6000, gq.DeadlineExceededError)],
     ids=["never fits", "has no time"],
 )
-def test_gradient_that_cannot_wait_for_rounds_on_their_way_is_rejected_at_once(tmp_path, monkeypatch, num_rows, error):
+def test_apply_fails_at_once_if_waiting_for_pending_takes_cannot_help(tmp_path, monkeypatch, num_rows, error):
     looks = []
     monkeypatch.setattr(
         MemoryBudget, "retractable_since", property(lambda _: looks.append(1) or len(looks) // 20 * 1e99)
@@ -122,7 +122,7 @@ def test_gradient_that_cannot_wait_for_rounds_on_their_way_is_rejected_at_once(t
     assert looks == []
 
 
-def test_apply_waits_for_room_that_a_take_of_another_round_makes(tmp_path, run_thread):
+def test_blocked_apply_resumes_after_a_take_on_another_accumulator(tmp_path, run_thread):
     rows = np.ones((20_000, 4), np.float32)
     with gq.Server(tmp_path / "server", max_bytes=800_000) as server:
         full, empty = (sparse(server.address, shared_name=name, on_full="block") for name in ("full", "empty"))
@@ -136,7 +136,7 @@ def test_apply_waits_for_room_that_a_take_of_another_round_makes(tmp_path, run_t
         assert take.result().num_gradients == 1
 
 
-def test_round_that_the_process_of_its_server_has_dropped_takes_no_room(tmp_path):
+def test_accumulator_dropped_in_the_server_process_frees_its_budget(tmp_path):
     rows = np.ones((20_000, 4), np.float32)
     with gq.Server(tmp_path / "server", max_bytes=800_000) as server:
         acc, dropped = sparse(server.address), sparse(server)
@@ -147,7 +147,7 @@ def test_round_that_the_process_of_its_server_has_dropped_takes_no_room(tmp_path
 
 @pytest.mark.parametrize("on_full", ["raise", "block"])
 @pytest.mark.parametrize("size", [100, 20_000], ids=["inline", "borrowed"])
-def test_gradient_that_is_dropped_needs_no_room(tmp_path, on_full, size):
+def test_stale_and_duplicate_gradients_need_no_budget(tmp_path, on_full, size):
     rows = np.ones((size, 4), np.float32)
     with gq.Server(tmp_path / "server", max_bytes=size * 30) as server:
         acc = sparse(server.address, on_full=on_full)
@@ -162,7 +162,7 @@ def test_gradient_that_is_dropped_needs_no_room(tmp_path, on_full, size):
 
 
 @pytest.mark.slow
-def test_many_applies_that_wait_for_room_cost_little_more_than_one(tmp_path, monkeypatch, run_thread):
+def test_polling_for_memory_does_not_scale_with_blocked_applies(tmp_path, monkeypatch, run_thread):
     rows, looks, recall = np.ones((20_000, 4), np.float32), [], MemoryBudget.recall
     with gq.Server(tmp_path / "server", max_bytes=800_000) as server:
         acc = sparse(server.address, on_full="block")
@@ -173,7 +173,7 @@ def test_many_applies_that_wait_for_room_cost_little_more_than_one(tmp_path, mon
         began = time.monotonic()
         time.sleep(0.5)
         num_turns = (time.monotonic() - began) / 0.05
-        assert len(looks) < 4 * num_turns  # not one for each of them
+        assert len(looks) < 4 * num_turns  # The applies do not each poll.
         count = 0
         while count < 13:
             count += acc.take_grad(1, timeout=TIMEOUT).num_gradients
@@ -181,7 +181,7 @@ def test_many_applies_that_wait_for_room_cost_little_more_than_one(tmp_path, mon
 
 
 @pytest.mark.parametrize("closed", ["handle", "server"])
-def test_close_cancels_an_apply_that_waits_for_room_in_the_server(tmp_path, run_thread, closed):
+def test_close_cancels_an_apply_waiting_for_server_memory(tmp_path, run_thread, closed):
     rows = np.ones((20_000, 4), np.float32)
     with gq.Server(tmp_path / "server", max_bytes=800_000) as server:
         acc = sparse(server.address, on_full="block")
@@ -192,7 +192,7 @@ def test_close_cancels_an_apply_that_waits_for_room_in_the_server(tmp_path, run_
         assert isinstance(call.error(), gq.CancelledError)
 
 
-def test_ctrl_c_of_an_apply_that_waits_for_room_in_the_server_leaves_nothing_that_counts_later(tmp_path, run_thread):
+def test_apply_interrupted_while_waiting_for_server_memory_never_counts(tmp_path, run_thread):
     with gq.Server(tmp_path / "server", max_bytes=1_000_000) as server:
         service, acc = server._service, sparse(server.address, on_full="block")
         accept(acc, np.arange(1000), ROWS)
@@ -209,12 +209,12 @@ def test_ctrl_c_of_an_apply_that_waits_for_room_in_the_server_leaves_nothing_tha
         call.result()
         assert acc.take_grad(1).num_gradients == 1
         wait_until(lambda: not service.budget.waiting, "the end of the wait")
-        accept(acc, [0], ROWS[:1], timeout=TIMEOUT)  # there is room
+        accept(acc, [0], ROWS[:1], timeout=TIMEOUT)  # The take has freed enough memory.
         assert acc.num_accumulated() == 1
 
 
 @pytest.mark.slow
-def test_blocks_that_idle_connections_would_keep_go_to_an_apply_that_waits(tmp_path, run_thread):
+def test_blocks_cached_by_idle_connections_are_reclaimed_for_a_blocked_apply(tmp_path, run_thread):
     rows = np.ones((20_000, 4), np.float32)
     with gq.Server(tmp_path / "server", max_bytes=1_200_000) as server:
         acc = sparse(server.address, on_full="block")
@@ -230,11 +230,11 @@ def test_blocks_that_idle_connections_would_keep_go_to_an_apply_that_waits(tmp_p
 
 
 @pytest.mark.parametrize("on_full", ["raise", "block"])
-def test_memory_that_an_idle_worker_keeps_for_its_next_gradient_does_not_keep_others_out(tmp_path, on_full):
+def test_block_cached_by_an_idle_worker_does_not_starve_others(tmp_path, on_full):
     rows = np.ones((20_000, 4), np.float32)
     with gq.Server(tmp_path / "server", max_bytes=1_000_000) as server:
         acc = sparse(server.address, on_full=on_full)
-        for size in (20_000, 1):  # the answer to the second one says that the first one's memory is free
+        for size in (20_000, 1):  # The second reply tells the client that the first block is free.
             accept(acc, np.arange(size), rows[:size])
             assert acc.take_grad(1).num_gradients == 1
         idle = session.client_of(server.address).check_out()
@@ -242,23 +242,23 @@ def test_memory_that_an_idle_worker_keeps_for_its_next_gradient_does_not_keep_ot
         accept(acc, np.arange(20_000), rows, timeout=TIMEOUT)
         session.client_of(server.address).check_in(idle)
         assert acc.take_grad(1).num_gradients == 1
-        accept(acc, np.arange(20_000), rows, timeout=TIMEOUT)  # over the connection whose memory is gone
+        accept(acc, np.arange(20_000), rows, timeout=TIMEOUT)  # This connection's block was reclaimed.
         np.testing.assert_array_equal(acc.take_grad(1).values, rows)
 
 
 def test_zero_copy_gradient_needs_no_memory_beyond_its_block(tmp_path, monkeypatch):
     rows, offered, offer = np.ones((20_000, 4), np.float32), [], Sender._offer
     monkeypatch.setattr(Sender, "_offer", lambda *arguments: offered.append(1) or offer(*arguments))
-    with gq.Server(tmp_path / "server", max_bytes=1_200_000) as server:  # two blocks
+    with gq.Server(tmp_path / "server", max_bytes=1_200_000) as server:  # Two blocks fit.
         acc = sparse(server.address)
         for _ in range(5):
             accept(acc, np.arange(20_000), rows)
             acc.take_grad(1)
-    assert len(offered) == 5  # none was written once more
+    assert len(offered) == 5  # No gradient was resent.
 
 
 @pytest.mark.parametrize("size", [2000, 20_000], ids=["copied", "borrowed"])
-def test_gradient_that_is_written_to_memory_just_needed_elsewhere_is_written_once_more(server, monkeypatch, size):
+def test_gradient_is_resent_if_its_block_is_reclaimed_during_the_write(server, monkeypatch, size):
     acc, rows = sparse(server.address), np.arange(4.0 * size, dtype=np.float32).reshape(size, 4)
     for count in (size, 1):
         accept(acc, np.arange(count), rows[:count])
@@ -280,13 +280,13 @@ def test_gradient_that_is_written_to_memory_just_needed_elsewhere_is_written_onc
     np.testing.assert_array_equal(taken.values, rows)
 
 
-def test_state_that_is_written_to_memory_just_needed_elsewhere_is_written_once_more(server, monkeypatch):
+def test_state_is_resent_if_its_block_is_reclaimed_during_the_write(server, monkeypatch):
     acc = sparse(server.address, compact=False)
     for _ in range(2):
         accept(acc, np.arange(1000), ROWS)
     state, calls = acc.state_dict(), []
     acc.take_grad(2)
-    accept(acc, np.arange(4000), np.ones((4000, 4), np.float32))  # leaves memory that is large enough
+    accept(acc, np.arange(4000), np.ones((4000, 4), np.float32))  # This leaves a large enough block.
     acc.take_grad(1)
     write = client_state.write
 
@@ -302,9 +302,7 @@ def test_state_that_is_written_to_memory_just_needed_elsewhere_is_written_once_m
     assert len(calls) == 2
 
 
-def test_apply_is_not_rejected_because_a_taken_round_becomes_final_while_it_looks_for_room(
-    tmp_path, monkeypatch, run_thread
-):
+def test_apply_succeeds_if_a_take_becomes_final_during_the_budget_check(tmp_path, monkeypatch, run_thread):
     rows, held_bytes = np.ones((20_000, 4), np.float32), MemoryBudget.held_bytes
     with gq.Server(tmp_path / "server", max_bytes=800_000) as server:
         acc, looks = sparse(server.address), []
@@ -312,7 +310,7 @@ def test_apply_is_not_rejected_because_a_taken_round_becomes_final_while_it_look
         def look_late(budget):
             held = held_bytes.fget(budget)
             looks.append(held)
-            if len(looks) == 3:  # the last one before the verdict
+            if len(looks) == 3:  # This is the last check before the decision.
                 wait_until(lambda: budget.retractable_since == float("inf"), "a round that is final")
             return held
 
@@ -323,9 +321,7 @@ def test_apply_is_not_rejected_because_a_taken_round_becomes_final_while_it_look
         assert len(looks) > 3
 
 
-def test_apply_that_does_not_wait_for_takes_is_rejected_although_others_continue_taking(
-    tmp_path, monkeypatch, run_thread
-):
+def test_nonblocking_apply_over_budget_raises_despite_continuous_takes(tmp_path, monkeypatch, run_thread):
     monkeypatch.setattr(MemoryBudget, "retractable_since", property(lambda _: time.monotonic() - 0.1))
     rows = np.ones((20_000, 4), np.float32)
     with gq.Server(tmp_path / "server", max_bytes=800_000) as server:
@@ -334,9 +330,7 @@ def test_apply_that_does_not_wait_for_takes_is_rejected_although_others_continue
         assert isinstance(run_thread(acc.apply_grad, np.arange(20_000), rows).error(), gq.ResourceExhaustedError)
 
 
-def test_apply_is_not_rejected_because_another_one_is_interrupted_while_it_looks_for_room(
-    tmp_path, monkeypatch, run_thread
-):
+def test_apply_succeeds_if_another_apply_disconnects_during_the_budget_check(tmp_path, monkeypatch, run_thread):
     rows, expects_gradients = np.ones((19_000, 4), np.float32), MemoryBudget._expects_gradients
     with gq.Server(tmp_path / "server", max_bytes=1_200_000) as server:
         service, acc = server._service, sparse(server.address, on_full="block")
@@ -359,7 +353,7 @@ def test_apply_is_not_rejected_because_another_one_is_interrupted_while_it_looks
 
 @pytest.mark.slow
 @pytest.mark.parametrize("on_full", ["raise", "block"])
-def test_state_waits_for_the_memory_of_a_round_that_has_just_been_taken(tmp_path, run_thread, on_full):
+def test_load_state_dict_waits_for_the_memory_of_a_recent_take(tmp_path, run_thread, on_full):
     rows = np.ones((20_000, 4), np.float32)
     with gq.Server(tmp_path / "server", max_bytes=1_000_000) as server:
         acc, other = (sparse(server.address, on_full=on_full) for _ in range(2))
@@ -374,9 +368,9 @@ def test_state_waits_for_the_memory_of_a_round_that_has_just_been_taken(tmp_path
 
 @pytest.mark.parametrize("size", [1000, 4000, 20_000])
 @pytest.mark.parametrize("quorum", [1, 3])
-def test_no_worker_is_rejected_while_quorums_make_room_for_all(tmp_path, run_thread, size, quorum):
+def test_no_apply_is_rejected_if_the_budget_fits_a_quorum(tmp_path, run_thread, size, quorum):
     rows, sizes = np.ones((size, 4), np.float32), [size, 1, size, size // 2, 100, size]
-    needed = 30 * size * (1 if size == 20_000 else 2)  # a small gradient is copied
+    needed = 30 * size * (1 if size == 20_000 else 2)  # Small gradients are copied.
     with gq.Server(tmp_path / "server", max_bytes=needed * (quorum + 1)) as server:
         acc = sparse(server.address, on_full="block", compact=False)
 
@@ -390,7 +384,7 @@ def test_no_worker_is_rejected_while_quorums_make_room_for_all(tmp_path, run_thr
         assert [call.result() for call in calls] == [6] * 7
 
 
-def test_memory_of_a_taken_round_is_free_soon_although_its_taker_continues_asking(tmp_path):
+def test_take_becomes_final_although_the_taker_keeps_sending_requests(tmp_path):
     with gq.Server(tmp_path / "server") as server:
         acc = sparse(server.address)
         accept(acc, [0], ROWS[:1])
@@ -401,7 +395,7 @@ def test_memory_of_a_taken_round_is_free_soon_although_its_taker_continues_askin
         )
 
 
-def test_blocked_apply_waits_until_a_take_makes_room(server, run_thread):
+def test_blocked_apply_waits_until_a_take_frees_memory(server, run_thread):
     acc = sparse(server.address, max_bytes=100_000, on_full="block", compact=False)
     for _ in range(4):
         accept(acc, np.arange(1000), ROWS)
@@ -412,7 +406,7 @@ def test_blocked_apply_waits_until_a_take_makes_room(server, run_thread):
 
 
 @pytest.mark.parametrize("size", [100, 20_000], ids=["inline", "borrowed"])
-def test_apply_that_waits_for_its_server_and_then_for_its_round_has_one_timeout(monkeypatch, size):
+def test_apply_has_one_timeout_for_the_server_and_accumulator_budgets(monkeypatch, size):
     def wait_until_it_is_late(self, peer, hosted, handle, num_bytes, deadline, options):
         deadline.at = 0.0
 
@@ -428,7 +422,7 @@ def test_apply_that_waits_for_its_server_and_then_for_its_round_has_one_timeout(
 
 
 def be_idle_clients(connection, address, shared_name, number):
-    """Be the parent of many clients that have applied once, and then wait for a step in vain."""
+    """Fork many clients that each apply once, and then wait for a step that is never published."""
     children = []
     for _ in range(number):
         here, there = os.pipe()
@@ -453,7 +447,7 @@ def be_idle_clients(connection, address, shared_name, number):
 
 
 @pytest.mark.slow
-def test_200_idle_clients_cost_no_processor_time(server, name):
+def test_200_idle_clients_use_little_cpu_time(server, name):
     acc = gq.SparseConditionalAccumulator("float32", (5, 1), name, target=server.address)
     process, connection = start_connected(be_idle_clients, server.address, name, 200, method="spawn")
     assert connection.poll(300)

@@ -1,4 +1,4 @@
-"""The wire: whole messages with caps and deadlines, keys that must match, addresses that have one server."""
+"""The transport: message framing, size limits, timeouts, authentication, and one server per address."""
 
 import os
 import resource
@@ -43,7 +43,7 @@ def test_messages_and_descriptors_arrive_in_order(pair):
     os.close(descriptor)
 
 
-def test_message_longer_than_the_buffer_of_the_socket_arrives_whole(pair, run_thread):
+def test_message_larger_than_the_socket_buffer_arrives_intact(pair, run_thread):
     one, two = pair
     message = bytes(range(256)) * 4096
     call = run_thread(one.send, message)
@@ -51,7 +51,7 @@ def test_message_longer_than_the_buffer_of_the_socket_arrives_whole(pair, run_th
     call.result()
 
 
-def test_what_was_read_ahead_comes_next_and_is_not_the_end(pair):
+def test_read_ahead_messages_are_received_in_order_before_eof(pair):
     one, two = pair
     for message in (b"first", b"", b"x" * 4000, b"last"):
         one.send(message)
@@ -67,7 +67,7 @@ def test_what_was_read_ahead_comes_next_and_is_not_the_end(pair):
         two.receive(ahead=True)
 
 
-def test_what_was_read_ahead_can_be_polled_for_no_more(pair):
+def test_read_ahead_message_is_readable_but_invisible_to_poll(pair):
     one, two = pair
     one.send(b"first")
     one.send(b"second")
@@ -79,7 +79,7 @@ def test_what_was_read_ahead_can_be_polled_for_no_more(pair):
     assert not two.readable(0)
 
 
-def test_descriptor_after_what_was_read_ahead_arrives(pair):
+def test_descriptor_arrives_after_a_read_ahead(pair):
     one, two = pair
     descriptor = os.open(__file__, os.O_RDONLY)
     one.send(b"first")
@@ -94,7 +94,7 @@ def test_descriptor_after_what_was_read_ahead_arrives(pair):
 
 
 @pytest.mark.parametrize("ahead", [False, True])
-def test_message_of_almost_any_length_arrives_whole_read_ahead_or_not(pair, run_thread, ahead):
+def test_messages_of_many_lengths_arrive_intact_with_or_without_read_ahead(pair, run_thread, ahead):
     one, two = pair
     lengths = [*range(9), *range(8180, 8200), 16_380, 40_000, 1 << 20]
 
@@ -108,7 +108,7 @@ def test_message_of_almost_any_length_arrives_whole_read_ahead_or_not(pair, run_
     call.result()
 
 
-def test_message_in_single_bytes_arrives_whole_and_the_next_one_after_it():
+def test_messages_sent_byte_by_byte_arrive_intact_and_in_order():
     one, two = socket.socketpair(socket.AF_UNIX)
     channel = Channel(two, timeout=60)
     for byte in struct.pack("!i", 3) + b"abc" + struct.pack("!i", 0) + struct.pack("!i", 1) + b"d":
@@ -129,7 +129,7 @@ def test_message_in_single_bytes_arrives_whole_and_the_next_one_after_it():
         b"\0",
     ],
 )
-def test_message_that_is_too_long_or_truncated_breaks_the_channel(raw, ahead):
+def test_oversized_or_truncated_message_breaks_the_channel(raw, ahead):
     one, two = socket.socketpair(socket.AF_UNIX)
     channel = Channel(two)
     one.sendall(raw)
@@ -140,7 +140,7 @@ def test_message_that_is_too_long_or_truncated_breaks_the_channel(raw, ahead):
     channel.close()
 
 
-def test_silence_breaks_the_channel_at_its_deadline():
+def test_receive_times_out_if_the_peer_is_silent():
     one, two = socket.socketpair(socket.AF_UNIX)
     channel = Channel(two, timeout=0.05)
     assert not channel.readable(0)
@@ -163,7 +163,7 @@ WAITS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("wait", WAITS.values(), ids=WAITS)
-def test_silence_breaks_the_channel_also_if_signals_come_all_the_time(wait):
+def test_channel_times_out_despite_frequent_signals(wait):
     program = f"""
 import contextlib, signal, socket
 from gradquorum.targets.process.protocol import channel as module
@@ -182,7 +182,7 @@ signal.setitimer(signal.ITIMER_REAL, 0)
 
 
 @pytest.mark.parametrize("reads", [False, True])
-def test_sender_learns_whether_the_other_side_read_before_it_closed(pair, run_thread, reads):
+def test_sender_detects_whether_the_peer_read_before_closing(pair, run_thread, reads):
     one, two = pair
     one.send(b"last")
     call = run_thread(one.is_left_unread)
@@ -196,17 +196,17 @@ def test_short_message_is_sent_at_once_or_not_at_all(pair):
     one, two = pair
     assert one.send_at_once(b"beat")
     assert two.receive() == b"beat"
-    with one._lock:  # somebody is sending
+    with one._lock:  # Simulate another thread that is sending.
         assert one.send_at_once(b"beat")
     assert not two.readable(0)
     two.close()
     assert not one.send_at_once(b"beat")
 
 
-def test_channel_works_and_ends_where_no_descriptor_is_free(pair):
+def test_channel_works_and_shuts_down_without_free_descriptors(pair):
     one, two = pair
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))  # those that are open stay so
+    resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))  # Open descriptors stay open.
     try:
         outcomes = [one.send_at_once(b"beat") and two.receive(), two.at_end, one.shut_down(), two.at_end]
     finally:
@@ -224,7 +224,7 @@ WRITES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
-def test_write_to_who_has_gone_fails_and_ends_no_program_that_lets_a_signal_end_it(write):
+def test_write_to_a_closed_peer_does_not_raise_sigpipe(write):
     program = f"""
 import contextlib, signal, socket
 from gradquorum.targets.process.protocol.channel import BrokenChannel, Channel
@@ -238,7 +238,7 @@ with contextlib.suppress(BrokenChannel, BrokenPipeError):
     assert subprocess.run([*STRICT_PYTHON, "-c", program], timeout=TIMEOUT).returncode == 0
 
 
-def test_channel_that_outlives_the_modules_of_a_program_that_ends_is_closed_without_a_word():
+def test_channel_closes_silently_at_interpreter_shutdown():
     program = """
 import socket, time
 from gradquorum.targets.process.protocol.channel import Channel
@@ -252,7 +252,7 @@ time.kept = lambda: channel  # a built-in module goes last
 
 
 @pytest.mark.parametrize("key", [b"right", b"wrong"])
-def test_only_who_knows_the_key_gets_through(pair, key):
+def test_authentication_succeeds_only_with_the_right_key(pair, key):
     server, client = pair
     errors = []
 
@@ -274,7 +274,7 @@ def test_only_who_knows_the_key_gets_through(pair, key):
     assert bool(errors) is (key != b"right")
 
 
-def test_address_has_one_server_and_files_for_its_user_only(tmp_path):
+def test_address_is_exclusive_and_its_files_have_mode_0600(tmp_path):
     place = Address(tmp_path / "s", None)
     for name in ("s", "s.key"):
         assert stat.S_IMODE((tmp_path / name).stat().st_mode) == 0o600
@@ -288,7 +288,7 @@ def test_address_has_one_server_and_files_for_its_user_only(tmp_path):
         dial(place.path)
 
 
-def test_what_a_dead_server_left_is_replaced_and_what_is_no_socket_is_not(tmp_path):
+def test_dead_servers_files_are_replaced_but_a_regular_file_is_not(tmp_path):
     left = socket.socket(socket.AF_UNIX)
     left.bind(str(tmp_path / "s"))
     left.close()
@@ -304,7 +304,7 @@ def test_what_a_dead_server_left_is_replaced_and_what_is_no_socket_is_not(tmp_pa
     assert [path.name for path in tmp_path.iterdir()] == ["s"]
 
 
-def test_given_key_is_not_written_down(tmp_path):
+def test_explicit_authkey_is_not_written_to_a_file(tmp_path):
     place = Address(tmp_path / "s", b"secret")
     assert (tmp_path / "s.key").read_bytes() == b""
     assert find_key(place.path) == b"secret"
@@ -314,17 +314,17 @@ def test_given_key_is_not_written_down(tmp_path):
 
 
 @pytest.mark.parametrize("path", ["/" + "x" * 104, "/a\0b"])
-def test_path_that_no_socket_can_have_is_rejected(path):
+def test_invalid_socket_path_is_rejected(path):
     with pytest.raises(gq.InvalidArgumentError):
         Address(path, None)
 
 
-def test_removed_address_leaves_files_alone_that_have_its_numbers_now(tmp_path):
+def test_removed_address_does_not_close_reused_descriptors(tmp_path):
     place = Address(tmp_path / "s", None)
     numbers = {place._lock, place.listener.fileno()}
     place.remove()
     others = [os.open(os.devnull, os.O_RDONLY) for _ in range(20)]
     assert numbers <= set(others)
-    place.forget()  # as in a forked child
+    place.forget()  # A forked child calls this.
     for other in others:
         os.close(other)

@@ -1,4 +1,4 @@
-"""Any worker and the taker can be killed at any moment, and every gradient is in exactly one delivered take."""
+"""Every gradient ends up in exactly one delivered take, even if workers and the taker are killed at any moment."""
 
 import os
 import signal
@@ -21,7 +21,7 @@ NUM_KILLS = 200
 
 
 class Crew:
-    """The processes, one for each role; a killed one is replaced."""
+    """One process for each role. A killed process is replaced."""
 
     def __init__(self, address, rng):
         self.board = chaos.Board.new()
@@ -47,7 +47,7 @@ class Crew:
             time.sleep(0.001)
 
     def kill(self, role, arm=None):
-        """Kill at a random moment, but a taker not between the last read of its take and its record."""
+        """Kill a process at a random moment, but never the taker between receiving a round and recording it."""
         process = self._processes[role]
         time.sleep(self._rng.random() * 0.01)
         while True:
@@ -61,7 +61,7 @@ class Crew:
         self._replace(role, arm)
 
     def kill_at(self, role, point):
-        """Let it kill itself at a point, or, if it may not come to that again, the one that replaces it."""
+        """Make a process kill itself at a point. If it may never reach that point again, arm its replacement."""
         if point == "waiting for memory to copy to":
             self.kill(role, arm=point)
         else:
@@ -91,7 +91,7 @@ def state_of(pid):
 
 
 def drain(acc, board):
-    """Take what the last taker left."""
+    """Take the rounds that the last taker left."""
     while acc.num_undelivered or acc.num_accumulated():
         chaos.record(board, acc.take_grad(1, timeout=TIMEOUT))
 
@@ -108,19 +108,19 @@ def check_that_each_is_in_exactly_one_take(acc, board):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("num_kills", [pytest.param(NUM_KILLS, id=f"{NUM_KILLS} kills")])
-def test_every_gradient_is_in_one_take_whoever_is_killed_and_when(tmp_path, num_kills):
+def test_every_gradient_is_taken_exactly_once_under_many_kills(tmp_path, num_kills):
     seed = int.from_bytes(os.urandom(4), "big")
     print(f"seed {seed}")
     run_chaos(tmp_path, np.random.default_rng(seed), num_kills)
 
 
 @pytest.mark.slow
-def test_every_gradient_is_in_one_take_when_each_point_was_hit(tmp_path):
+def test_every_gradient_is_taken_exactly_once_with_a_kill_at_each_point(tmp_path):
     run_chaos(tmp_path, np.random.default_rng(0), 15)
 
 
 def run_chaos(directory, rng, num_kills):
-    """Kill that often, then check that each gradient is in one take, that all points were hit, and what is left."""
+    """Kill `num_kills` processes. Check that each gradient was taken once, all points were hit, and nothing leaked."""
     start_helpers()
     before = leftovers()
     with gq.Server(directory / "server") as server:
@@ -129,7 +129,7 @@ def run_chaos(directory, rng, num_kills):
         points = [*POINTS_OF_WORKERS, *POINTS_OF_TAKER]
         for number in range(num_kills):
             crew.wait_for_progress(int(rng.integers(1, 20)))
-            point = points[number % 10] if number % 10 < len(points) else None  # the others at random moments
+            point = points[number % 10] if number % 10 < len(points) else None  # None means a random moment.
             if point is None:
                 crew.kill(int(rng.integers(chaos.NUM_WORKERS + 1)))
             elif point in POINTS_OF_TAKER:

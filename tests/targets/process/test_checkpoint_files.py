@@ -1,4 +1,4 @@
-"""The folder of a server and its files: those of others, those that cannot be used, those that cannot be written."""
+"""A server's checkpoint folder: unrelated files, unusable files, and write failures."""
 
 import contextlib
 import errno
@@ -28,7 +28,7 @@ save_file = pytest.importorskip("safetensors.numpy").save_file
 DUPLICATE = gq.ApplyStatus.DUPLICATE
 
 
-def test_pickled_handle_comes_back(folder, tmp_path):
+def test_pickled_handle_works_after_a_restart(folder, tmp_path):
     address = str(tmp_path / "server")
     with gq.Server(address, checkpoint=folder) as server:
         acc = sparse(server)
@@ -40,7 +40,7 @@ def test_pickled_handle_comes_back(folder, tmp_path):
 
 
 @pytest.mark.parametrize("change", ["truncated", "no checkpoint", "folder", "pipe", "other's"])
-def test_file_that_cannot_be_used_is_an_error_to_who_asks_for_it_and_stays(folder, change, caplog):
+def test_unusable_checkpoint_raises_on_open_and_is_kept(folder, change, caplog):
     with serving(folder) as server:
         accept(sparse(server), [0], [1.0])
     file = folder / "emb.safetensors"
@@ -52,7 +52,7 @@ def test_file_that_cannot_be_used_is_an_error_to_who_asks_for_it_and_stays(folde
         save_file({"w": np.ones(3)}, file)
     else:
         file.unlink()
-        file.mkdir() if change == "folder" else os.mkfifo(file)  # to open a pipe would wait until somebody writes to it
+        file.mkdir() if change == "folder" else os.mkfifo(file)  # Opening a FIFO would block until it has a writer.
     before = file.read_bytes() if file.is_file() else None
     with caplog.at_level(logging.ERROR, "gradquorum"), serving(folder) as server:
         assert "'emb' is not restored: the checkpoint" in caplog.text
@@ -63,7 +63,7 @@ def test_file_that_cannot_be_used_is_an_error_to_who_asks_for_it_and_stays(folde
     assert (file.read_bytes() if file.is_file() else None) == before
 
 
-def test_file_that_was_unusable_is_used_when_it_is_whole_again(folder):
+def test_repaired_checkpoint_is_loaded_without_a_restart(folder):
     with serving(folder) as server:
         accept(sparse(server), [0], [1.0])
     file = folder / "emb.safetensors"
@@ -80,7 +80,7 @@ HUGE = '["", [], {"max_bytes": 1' + "0" * 5000 + "}]"
 
 
 @pytest.mark.parametrize("spec", ["", "{}", "[]", "[" * 100_000, HUGE, '["", [], {}]', '["", [], {"order": "random"}]'])
-def test_spec_of_a_file_that_can_be_of_no_round_is_rejected(folder, spec):
+def test_checkpoint_with_an_invalid_spec_is_rejected(folder, spec):
     with serving(folder) as server:
         accept(sparse(server), [0], [1.0])
     file = folder / "emb.safetensors"
@@ -88,10 +88,10 @@ def test_spec_of_a_file_that_can_be_of_no_round_is_rejected(folder, spec):
     with serving(folder) as server:
         with pytest.raises(gq.InvalidArgumentError, match=r"emb\.safetensors cannot be loaded"):
             gq.attach("emb", server)
-        assert sparse(server).num_accumulated() == 1  # the state is whole
+        assert sparse(server).num_accumulated() == 1  # The state is intact.
 
 
-def test_round_whose_engine_is_not_here_continues_with_the_default_one(folder):
+def test_restore_falls_back_to_the_default_engine(folder):
     with serving(folder) as server:
         accept(sparse(server, engine="reference"), [0], [1.0])
     file = folder / "emb.safetensors"
@@ -104,14 +104,14 @@ def test_round_whose_engine_is_not_here_continues_with_the_default_one(folder):
 
 
 @pytest.mark.slow
-def test_forked_child_of_a_server_that_was_being_made_does_not_hold_the_folder(folder):
-    # Forking beside threads is what DeprecationWarning is about: it is on purpose here.
+def test_child_forked_during_server_startup_does_not_hold_the_folder_lock(folder):
+    # The program deliberately forks while threads run, which triggers a DeprecationWarning.
     command = [*STRICT_PYTHON, "-W", "ignore::DeprecationWarning", "-c", FORK, str(folder)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert (done.stdout, done.stderr) == ("again\n", "")
 
 
-def test_folder_is_free_when_its_server_is_closed_although_a_child_has_not_closed_the_lock_yet(folder):
+def test_close_unlocks_the_folder_although_a_child_holds_the_descriptor(folder):
     kept = checkpoints.Checkpoints(folder)
     of_child = os.dup(kept._lock)
     with pytest.raises(gq.InvalidArgumentError, match="another server uses"):
@@ -144,7 +144,7 @@ print("again")
 """
 
 
-def test_files_of_others_in_the_folder_are_left_alone(folder):
+def test_unrelated_files_in_the_folder_are_left_alone(folder):
     folder.mkdir()
     names = ["model.bin", "%ff.safetensors", "a%2fb.safetensors", "ж" * 41 + ".safetensors", ".safetensors.bak"]
     for name in names:
@@ -155,7 +155,7 @@ def test_files_of_others_in_the_folder_are_left_alone(folder):
 
 
 def save_parameters(folder):
-    """Return the files that it makes, by name."""
+    """Save parameters to the folder, and return the contents of the new files by name."""
     before = files(folder) if folder.exists() else []
     group = gq.AccumulatorGroup({"emb": gq.SparseSpec("float32", (10, 1))})
     with group, gq.Parameters(group, gq.optim.SGD()) as params:
@@ -163,7 +163,7 @@ def save_parameters(folder):
     return {name: (folder / name).read_bytes() for name in files(folder) if name not in before}
 
 
-def test_files_of_parameters_are_no_rounds_and_no_round_replaces_them(folder, caplog):
+def test_parameter_files_are_neither_restored_nor_overwritten_by_accumulators(folder, caplog):
     saved = save_parameters(folder)
     names = [name.removesuffix(".safetensors") for name in saved]
     assert "manifest" in names and any(name.startswith("rows-") for name in names)
@@ -180,7 +180,7 @@ def test_files_of_parameters_are_no_rounds_and_no_round_replaces_them(folder, ca
 
 
 @pytest.mark.parametrize("name", ["manifest", "rows-0123456789abcdef-0"])
-def test_round_named_like_a_file_of_parameters_outlives_their_save(folder, name):
+def test_accumulator_named_like_a_parameter_file_survives_a_parameter_save(folder, name):
     with serving(folder) as server:
         accept(sparse(server, name), [0], [1.0])
     save_parameters(folder)
@@ -188,7 +188,7 @@ def test_round_named_like_a_file_of_parameters_outlives_their_save(folder, name)
         assert gq.attach(name, server).num_accumulated() == 1
 
 
-def test_round_that_is_saved_under_a_name_of_parameters_stays_there(folder, caplog):
+def test_existing_checkpoint_named_like_a_parameter_file_keeps_its_name(folder, caplog):
     with serving(folder) as server:
         accept(sparse(server), [0], [1.0])
     file = (folder / "emb.safetensors").rename(folder / "manifest.safetensors")
@@ -202,7 +202,7 @@ def test_round_that_is_saved_under_a_name_of_parameters_stays_there(folder, capl
         assert "'manifest' is not restored" in caplog.text
 
 
-def test_client_with_another_spec_is_told_how_to_begin_again(folder):
+def test_error_for_a_mismatched_spec_says_how_to_start_over(folder):
     with serving(folder) as server:
         accept(sparse(server), [0], [1.0])
     with serving(folder) as server:
@@ -212,7 +212,7 @@ def test_client_with_another_spec_is_told_how_to_begin_again(folder):
         assert sparse(server, shape=(11, 1)).num_accumulated() == 0
 
 
-def test_closed_server_leaves_the_file_of_a_round_that_nobody_asked_for(folder):
+def test_close_leaves_the_checkpoint_of_an_unused_accumulator_unchanged(folder):
     with serving(folder) as server:
         accept(sparse(server), [0], [1.0])
     before = (folder / "emb.safetensors").read_bytes()
@@ -222,7 +222,7 @@ def test_closed_server_leaves_the_file_of_a_round_that_nobody_asked_for(folder):
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "a/b", "/etc/passwd", "ж\0", "\ud800", "a%2Fb", "x" * 200])
-def test_any_name_makes_a_file_in_the_folder(folder, name):
+def test_any_name_maps_to_a_file_inside_the_folder(folder, name):
     with serving(folder) as server:
         accept(sparse(server, name), [0], [1.0])
     assert len(files(folder)) == 1
@@ -232,7 +232,7 @@ def test_any_name_makes_a_file_in_the_folder(folder, name):
         assert sparse(server, name).num_accumulated() == 1
 
 
-def test_name_that_makes_no_file_name_is_rejected(folder):
+def test_name_too_long_for_a_file_name_is_rejected(folder):
     with serving(folder) as server:
         for name in ("x" * 244, "ж" * 41):
             with pytest.raises(gq.InvalidArgumentError, match=r"file name would have .* at most 255 bytes"):
@@ -250,7 +250,7 @@ def test_two_servers_do_not_share_a_folder(folder):
         pass
 
 
-def test_folder_that_cannot_be_is_rejected(tmp_path):
+def test_invalid_checkpoint_arguments_are_rejected(tmp_path):
     (tmp_path / "file").write_text("")
     with pytest.raises(gq.InvalidArgumentError, match="checkpoint: cannot create or write to"):
         gq.Server(tmp_path / "server", checkpoint=tmp_path / "file")
@@ -265,7 +265,7 @@ def test_folder_that_cannot_be_is_rejected(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["file"]
 
 
-def test_half_written_files_of_a_killed_server_are_removed_and_others_stay(folder):
+def test_startup_removes_only_the_temp_files_of_a_killed_server(folder):
     folder.mkdir()
     for name in (f".{'0a' * 8}.gradquorum.tmp", ".emb.gradquorum.tmp", "notes.txt"):
         (folder / name).write_text("")
@@ -274,7 +274,7 @@ def test_half_written_files_of_a_killed_server_are_removed_and_others_stay(folde
 
 
 @pytest.mark.parametrize("worker", ["\ud800", 10**5000], ids=["surrogate", "5001 digits"])
-def test_worker_that_cannot_be_saved_is_rejected_before_it_is_in_the_way(folder, worker):
+def test_unserializable_worker_name_is_rejected_up_front(folder, worker):
     with serving(folder, every=0) as server:
         acc = sparse(server)
         for call in (acc.worker, acc.last_sequence, lambda name: apply(acc, [0], [1.0], worker=name)):
@@ -287,7 +287,7 @@ def fail(*arguments, **options):
     raise OSError(28, "No space left on device")
 
 
-def test_change_that_cannot_be_saved_is_of_unknown_outcome_and_may_be_sent_again(folder, monkeypatch):
+def test_failed_save_has_an_unknown_outcome_and_the_apply_can_be_retried(folder, monkeypatch):
     with serving(folder, every=0) as server:
         acc = sparse(server)
         with monkeypatch.context() as patch:
@@ -301,7 +301,7 @@ def test_change_that_cannot_be_saved_is_of_unknown_outcome_and_may_be_sent_again
             assert_rows(sparse(other).take_grad(1), [0], [1.0])
 
 
-def test_state_of_a_round_that_cannot_be_saved_is_returned_anyway(folder, monkeypatch):
+def test_state_dict_works_while_saves_fail(folder, monkeypatch):
     with serving(folder, every=0) as server:
         acc = sparse(server)
         with monkeypatch.context() as patch:
@@ -314,7 +314,7 @@ def test_state_of_a_round_that_cannot_be_saved_is_returned_anyway(folder, monkey
     assert_rows(restored.take_grad(1), [0], [1.0])
 
 
-def test_state_whose_client_is_found_dead_as_it_is_packed_leaves_no_memory(folder, monkeypatch):
+def test_state_dict_leaks_no_memory_if_the_client_dies_during_packing(folder, monkeypatch):
     def pack_and_lose(*arguments, original=handlers.pack):
         packed = original(*arguments)
         for session in server._service.sessions._sessions.values():
@@ -325,16 +325,16 @@ def test_state_whose_client_is_found_dead_as_it_is_packed_leaves_no_memory(folde
         return sum("memfd:gradquorum" in name for name in descriptors())
 
     gc.collect()
-    before = num_memories()  # of earlier tests
+    before = num_memories()  # Earlier tests may have left some.
     with serving(folder, every=0) as server:
         acc = sparse(server)
         monkeypatch.setattr(handlers, "pack", pack_and_lose)
-        with contextlib.suppress(gq.ClosedError):  # nobody hears what comes now
+        with contextlib.suppress(gq.ClosedError):  # The session ends before the reply.
             acc.state_dict()
         wait_until(lambda: num_memories() <= before, "the memory to be gone")
 
 
-def test_round_that_cannot_be_saved_is_not_handed_out(folder, monkeypatch):
+def test_take_raises_and_keeps_the_round_if_the_save_fails(folder, monkeypatch):
     with serving(folder) as server:
         acc = sparse(server)
         accept(acc, [0], [1.0])
@@ -347,7 +347,7 @@ def test_round_that_cannot_be_saved_is_not_handed_out(folder, monkeypatch):
 
 
 @pytest.mark.parametrize("error", [OSError(28, "No space left on device"), RuntimeError("unforeseen")])
-def test_round_is_handed_out_although_its_delivery_cannot_be_saved(folder, monkeypatch, caplog, error):
+def test_take_succeeds_although_its_delivery_cannot_be_saved(folder, monkeypatch, caplog, error):
     write, saved = checkpoints.write_checkpoint, []
 
     def fail_from_the_second_on(*arguments, **options):
@@ -366,13 +366,13 @@ def test_round_is_handed_out_although_its_delivery_cannot_be_saved(folder, monke
         assert (acc.num_undelivered, acc.global_step) == (0, 1)
 
 
-def test_round_whose_file_cannot_be_removed_stays_open_and_kept(folder, monkeypatch):
+def test_accumulator_stays_open_and_saved_if_removing_its_file_fails(folder, monkeypatch):
     with serving(folder, every=0) as server:
         remote = sparse(server)
         for acc in (remote, server.accumulator("float32", (10, 1), "emb")):
             accept(remote, [0], [1.0])
             with monkeypatch.context() as patch:
-                patch.setattr(checkpoint_folder, "sync_folder", fail)  # the file is gone by then
+                patch.setattr(checkpoint_folder, "sync_folder", fail)  # This fails after the file is deleted.
                 with pytest.raises(gq.GradQuorumError, match="cannot be removed, so its accumulator stays open"):
                     acc.close(for_all=True)
             assert not acc.closed
@@ -382,7 +382,7 @@ def test_round_whose_file_cannot_be_removed_stays_open_and_kept(folder, monkeypa
     assert files(folder) == []
 
 
-def test_save_from_time_to_time_that_fails_is_in_the_log_and_tried_again(folder, monkeypatch, caplog):
+def test_failed_periodic_save_is_logged_and_retried(folder, monkeypatch, caplog):
     with caplog.at_level(logging.ERROR, "gradquorum"), serving(folder, every=0.02) as server:
         acc = sparse(server)
         with monkeypatch.context() as patch:
@@ -392,7 +392,7 @@ def test_save_from_time_to_time_that_fails_is_in_the_log_and_tried_again(folder,
         wait_until(lambda: files(folder) == ["emb.safetensors"], "a file")
 
 
-def test_close_that_is_interrupted_has_saved_and_lets_go_of_the_folder(folder, monkeypatch):
+def test_interrupted_close_saves_and_unlocks_the_folder(folder, monkeypatch):
     def interrupt():
         raise KeyboardInterrupt
 
@@ -405,7 +405,7 @@ def test_close_that_is_interrupted_has_saved_and_lets_go_of_the_folder(folder, m
         assert sparse(again).num_accumulated() == 1
 
 
-def test_server_that_is_closed_during_a_save_from_time_to_time_ends_that_thread_quietly(folder, monkeypatch):
+def test_close_during_a_periodic_save_stops_the_thread_cleanly(folder, monkeypatch):
     begun, gate, errors = threading.Event(), threading.Event(), []
     monkeypatch.setattr(threading, "excepthook", errors.append)
     monkeypatch.setattr(HostedRound, "try_to_save", lambda self: begun.set() or gate.wait(TIMEOUT))
@@ -421,7 +421,7 @@ def test_server_that_is_closed_during_a_save_from_time_to_time_ends_that_thread_
     assert not errors
 
 
-def test_last_save_that_fails_is_raised_by_close_which_closes_anyway(folder, monkeypatch):
+def test_close_raises_but_still_closes_if_the_final_save_fails(folder, monkeypatch):
     server = gq.Server(checkpoint=folder, checkpoint_every=LATE)
     acc = sparse(server)
     accept(acc, [0], [1.0])
@@ -432,7 +432,7 @@ def test_last_save_that_fails_is_raised_by_close_which_closes_anyway(folder, mon
     assert server.close() == 0
     with pytest.raises((gq.ClosedError, gq.UnavailableError)):
         acc.num_accumulated()
-    with serving(folder):  # nobody has the folder any more
+    with serving(folder):  # The folder is unlocked.
         pass
 
 
@@ -443,7 +443,7 @@ def test_server_needs_no_safetensors_package(folder, monkeypatch):
             assert accept(sparse(server), [0], [1.0]).num_accumulated == count
 
 
-def test_files_are_for_this_user_only(folder):
+def test_checkpoint_files_have_mode_0600(folder):
     folder.mkdir(mode=0o755)
     with serving(folder, every=0) as server:
         accept(sparse(server), [0], [1.0])
@@ -451,7 +451,7 @@ def test_files_are_for_this_user_only(folder):
     assert {stat.S_IMODE(path.stat().st_mode) for path in folder.iterdir()} == {0o600}
 
 
-def test_folder_in_which_nothing_can_be_written_is_rejected_at_the_start(folder, monkeypatch):
+def test_unwritable_folder_is_rejected_at_startup(folder, monkeypatch):
     def refuse(path, *arguments, **options):
         if os.fspath(path).startswith(str(folder)):
             raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), path)
@@ -463,7 +463,7 @@ def test_folder_in_which_nothing_can_be_written_is_rejected_at_the_start(folder,
         gq.Server(checkpoint=folder)
 
 
-def test_nobody_waits_for_who_closes_a_round_that_is_being_written(folder, monkeypatch, run_thread):
+def test_close_waiting_for_a_save_does_not_block_other_accumulators(folder, monkeypatch, run_thread):
     def write_when_allowed(path, *arguments, **options):
         if path.endswith("emb.safetensors"):
             begun.set()
@@ -487,7 +487,7 @@ def test_nobody_waits_for_who_closes_a_round_that_is_being_written(folder, monke
     assert files(folder) == ["other.safetensors"]
 
 
-def test_saves_that_fail_again_and_again_are_one_line_in_the_log_and_their_end_another(folder, monkeypatch, caplog):
+def test_repeated_save_failures_are_logged_once_and_so_is_the_recovery(folder, monkeypatch, caplog):
     with caplog.at_level(logging.WARNING, "gradquorum"), serving(folder) as server:
         accept(sparse(server), [0], [1.0])
         (hosted,) = server._service.rounds.all()
@@ -499,7 +499,7 @@ def test_saves_that_fail_again_and_again_are_one_line_in_the_log_and_their_end_a
     assert "'emb' can be saved again" in caplog.text
 
 
-def test_round_whose_file_is_gone_ends_although_who_closes_it_for_all_is_gone_meanwhile(folder, monkeypatch):
+def test_close_for_all_completes_if_the_client_dies_after_the_file_is_removed(folder, monkeypatch):
     remove = checkpoints.RoundFile.remove
 
     def remove_and_lose(file):

@@ -1,4 +1,4 @@
-"""A server with a folder: what comes back after its end."""
+"""The state that a server restores from its checkpoint folder after a clean shutdown."""
 
 import logging
 
@@ -12,16 +12,16 @@ from tests.targets.process.keeping import files, serving, sparse
 DUPLICATE = gq.ApplyStatus.DUPLICATE
 
 
-def test_rounds_are_restored_when_the_server_starts(folder):
+def test_accumulators_are_restored_when_the_server_starts(folder):
     with serving(folder) as server:
         accept(sparse(server), [2], [1.0])
         accept(sparse(server, "other"), [2], [1.0])
     with serving(folder) as server:
         assert [hosted.round.num_accumulated(hosted.own_handle) for hosted in server._service.rounds.all()] == [1, 1]
-        assert_rows(gq.attach("emb", server.address).take_grad(1), [2], [1.0])  # nobody brings a spec
+        assert_rows(gq.attach("emb", server.address).take_grad(1), [2], [1.0])  # The client passes no spec.
 
 
-def test_rounds_of_any_name_are_restored(folder):
+def test_accumulators_with_any_name_are_restored(folder):
     names = ["", ".", "..", "a/b", "%2F", "é", "\ud800", "x.safetensors", "private-emb"]
     with serving(folder) as server:
         for name in names:
@@ -30,7 +30,7 @@ def test_rounds_of_any_name_are_restored(folder):
         assert [gq.attach(name, server.address).num_accumulated() for name in names] == [1] * len(names)
 
 
-def test_workers_are_waited_for_after_a_restart_if_all_had_left(folder):
+def test_take_waits_for_workers_after_a_restart_if_all_had_left(folder):
     options = {"expected_workers": 2, "max_per_worker": 1}
     with serving(folder) as server:
         for name in "ab":
@@ -55,7 +55,7 @@ OPTIONS = [
 
 @pytest.mark.parametrize("options", OPTIONS, ids=str)
 @pytest.mark.parametrize("shape", [(10, 1), (None, 1), None])
-def test_restored_round_has_its_spec_with_all_options(folder, options, shape):
+def test_restored_accumulator_keeps_its_spec_and_options(folder, options, shape):
     with serving(folder) as server:
         accept(sparse(server, shape=shape, **options), [2], [[1.0]], worker=0)
         (before,) = server._service.rounds.all()
@@ -66,7 +66,7 @@ def test_restored_round_has_its_spec_with_all_options(folder, options, shape):
         assert sparse(server, shape=shape, **options).num_accumulated() == 1
 
 
-def test_round_that_calls_a_function_comes_back_when_that_function_is_brought(folder, caplog):
+def test_accumulator_with_a_staleness_callback_is_restored_once_it_is_passed(folder, caplog):
     def half(lag):
         return 0.5
 
@@ -86,14 +86,14 @@ def test_round_that_calls_a_function_comes_back_when_that_function_is_brought(fo
         assert gq.attach("emb", server).num_accumulated() == 1
 
 
-def test_round_comes_back_to_a_client_with_its_spec(folder):
+def test_restart_restores_steps_gradients_and_sequence_numbers(folder):
     with serving(folder) as server:
         acc = sparse(server, staleness=gq.Defer())
         acc.set_global_step(4)
         acc.publish(3)
         accept(acc, [2], [1.0], worker="a", sequence=5)
         apply(acc, [2], [7.0], local_step=3, worker="b", sequence=0)
-        assert server.close() == 0  # nothing is discarded
+        assert server.close() == 0  # No gradient is discarded.
     assert files(folder) == ["emb.safetensors"]
     with serving(folder) as server:
         acc = sparse(server, staleness=gq.Defer())
@@ -104,7 +104,7 @@ def test_round_comes_back_to_a_client_with_its_spec(folder):
         assert_rows(acc.take_grad(1), [2], [7.0])
 
 
-def test_round_with_the_largest_lag_comes_back(folder):
+def test_gradient_with_the_maximum_lag_is_restored(folder):
     with serving(folder) as server:
         acc = sparse(server, staleness=gq.Weighted())
         acc.set_global_step(2**63 - 1)
@@ -113,7 +113,7 @@ def test_round_with_the_largest_lag_comes_back(folder):
         assert sparse(server, staleness=gq.Weighted()).num_accumulated() == 1
 
 
-def test_group_comes_back(folder):
+def test_group_is_restored(folder):
     members = {"rows": gq.SparseSpec("float32", (5, 2)), "bias": gq.DenseSpec("float64", (2,))}
     with serving(folder) as server:
         gq.AccumulatorGroup(members, "g", target=server.address).apply({"rows": ([1], [[1.0, 2.0]])}, None)
@@ -122,7 +122,7 @@ def test_group_comes_back(folder):
         np.testing.assert_array_equal(taken["rows"].values, [[1.0, 2.0]])
 
 
-def test_round_outlives_its_handles_until_it_is_closed_for_all(folder):
+def test_accumulator_outlives_its_handles_until_it_is_closed_for_all(folder):
     with serving(folder) as server:
         acc = sparse(server)
         accept(acc, [0], [1.0])
@@ -138,7 +138,7 @@ def test_round_outlives_its_handles_until_it_is_closed_for_all(folder):
         assert sparse(server).num_accumulated() == 0
 
 
-def test_round_without_a_name_is_not_kept(folder):
+def test_unnamed_accumulator_is_not_saved(folder):
     with serving(folder) as server:
         acc = sparse(server, None)
         accept(acc, [0], [1.0])
@@ -147,7 +147,7 @@ def test_round_without_a_name_is_not_kept(folder):
     assert files(folder) == []
 
 
-def test_take_that_waits_while_the_server_ends_is_cancelled_and_nothing_is_lost(folder):
+def test_shutdown_cancels_a_waiting_take_and_loses_nothing(folder):
     with serving(folder) as server:
         acc = sparse(server)
         accept(acc, [0], [1.0])
@@ -160,7 +160,7 @@ def test_take_that_waits_while_the_server_ends_is_cancelled_and_nothing_is_lost(
 
 
 @pytest.mark.parametrize("here", ["of the server", "over the socket"])
-def test_round_that_arrives_while_the_server_ends_does_not_come_again(folder, run_thread, here):
+def test_round_delivered_during_shutdown_is_not_redelivered(folder, run_thread, here):
     engine = available_engines()[-1]
     with serving(folder) as server:
         acc = sparse(server) if "socket" in here else server.accumulator("float32", (10, 1), "emb")
@@ -178,8 +178,8 @@ def test_round_that_arrives_while_the_server_ends_does_not_come_again(folder, ru
 
 
 @pytest.mark.parametrize("when", ["as it ends", "afterwards"])
-def test_who_closes_for_all_once_the_server_ends_leaves_the_file(folder, run_thread, when):
-    def take():  # and then end like a chief
+def test_close_for_all_during_or_after_shutdown_keeps_the_checkpoint(folder, run_thread, when):
+    def take():  # Like a chief, it closes for all at the end.
         with pytest.raises(gq.CancelledError):
             acc.take_grad(2)
         return acc.close(for_all=True)
@@ -197,18 +197,19 @@ def test_who_closes_for_all_once_the_server_ends_leaves_the_file(folder, run_thr
         assert_rows(gq.attach("emb", server.address).take_grad(1), [0], [1.0])
 
 
-def test_round_of_a_server_that_has_ended_is_not_said_to_be_unsaved(folder, caplog):
+def test_save_attempt_after_shutdown_logs_nothing(folder, caplog):
     with serving(folder) as server:
         acc = sparse(server)
         (hosted,) = server._service.rounds.all()
     assert acc.closed
-    hosted.try_to_save()  # as a thread of the server that comes too late
+    hosted.try_to_save()  # Simulate a server thread that runs too late.
     assert caplog.text == ""
 
 
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # Ctrl-C in a callback is only printed
+# Python only prints Ctrl-C in callbacks.
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.slow
-def test_close_that_ctrl_c_interrupted_at_any_moment_is_finished_by_the_next(folder):
+def test_second_close_finishes_a_server_close_interrupted_at_any_point(folder):
     moment, was_cut_off = 0, True
     while was_cut_off:
         with serving(folder) as server:
@@ -225,7 +226,7 @@ def test_close_that_ctrl_c_interrupted_at_any_moment_is_finished_by_the_next(fol
     assert moment > 200
 
 
-def test_who_had_left_before_an_orderly_close_has_left_after_it_and_nobody_else(folder):
+def test_restart_remembers_which_workers_had_left(folder):
     options = {"expected_workers": 2, "max_per_worker": 1}
     with serving(folder) as server:
         acc = sparse(server, **options)
@@ -238,7 +239,7 @@ def test_who_had_left_before_an_orderly_close_has_left_after_it_and_nobody_else(
             acc.take_grad(2, timeout=0)
 
 
-def test_worker_of_another_process_is_waited_for_after_an_orderly_close(folder):
+def test_take_waits_for_a_remote_worker_after_a_clean_restart(folder):
     options = {"expected_workers": 2, "max_per_worker": 1}
     with serving(folder) as server:
         chief = server.accumulator("float32", (10, 1), "emb", **options)
@@ -248,5 +249,5 @@ def test_worker_of_another_process_is_waited_for_after_an_orderly_close(folder):
     with serving(folder) as server:
         chief = server.accumulator("float32", (10, 1), "emb", **options)
         chief.worker("chief")
-        with pytest.raises(gq.DeadlineExceededError):  # "remote" has not left: it joins again soon
+        with pytest.raises(gq.DeadlineExceededError):  # "remote" has not left, and may rejoin.
             chief.take_grad(2, timeout=0)

@@ -1,4 +1,4 @@
-"""What becomes of calls and handles while a server or a round is being closed, and of calls to a busy server."""
+"""Calls and handles while a server or an accumulator is closing, and connections to a busy server."""
 
 import asyncio
 import gc
@@ -26,7 +26,7 @@ ROW = np.ones((1, 4), np.float32)
 
 @pytest.fixture
 def closing(tmp_path):
-    """A server of this test's own."""
+    """A new server that the test may close."""
     with gq.Server(tmp_path / "server") as server:
         servers[server.address] = server
         yield server
@@ -38,7 +38,7 @@ def sparse(address, name="emb", **options):
 
 
 def during(monkeypatch, owner, step, when, call):
-    """Make a call just before or after the server takes a step of its close."""
+    """Run `call` just before or after one step of the server's close, and return the list of its outcomes."""
     original, outcomes = getattr(owner, step), []
 
     def stepping(*arguments):
@@ -54,8 +54,8 @@ def during(monkeypatch, owner, step, when, call):
     return outcomes
 
 
-def test_close_cancels_all_takes_also_one_that_waits_behind_a_larger_one(tmp_path):
-    for _ in range(8):  # handles are closed in any order
+def test_close_cancels_a_take_queued_behind_a_larger_take(tmp_path):
+    for _ in range(8):  # The order in which handles are closed varies.
         with gq.Server(tmp_path / "server") as server:
             first, second = (sparse(server.address) for _ in range(2))
             accept(first, [0], ROW)
@@ -63,7 +63,7 @@ def test_close_cancels_all_takes_also_one_that_waits_behind_a_larger_one(tmp_pat
         assert {type(take.exception(TIMEOUT)) for take in takes} == {gq.CancelledError}
 
 
-def test_state_after_a_take_by_a_coroutine_is_without_its_round(closing, monkeypatch):
+def test_state_dict_after_an_async_take_excludes_the_taken_round(closing, monkeypatch):
     acknowledge = ServerTake.acknowledge
 
     def late(self):
@@ -88,7 +88,7 @@ STEPS = [("_address", "remove"), ("rounds", "close_all")]
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize(("part", "step"), STEPS)
 @pytest.mark.parametrize("what", ["ask", "apply", "ask over a new connection"])
-def test_call_while_the_server_closes_is_answered_or_closed(closing, monkeypatch, part, step, when, what):
+def test_call_during_server_close_succeeds_or_raises_closed_error(closing, monkeypatch, part, step, when, what):
     acc = sparse(closing.address)
     accept(acc, [0], ROW)
 
@@ -111,7 +111,7 @@ def test_call_while_the_server_closes_is_answered_or_closed(closing, monkeypatch
 
 
 @pytest.mark.parametrize(("part", "step"), STEPS)
-def test_take_that_waits_while_the_server_closes_is_cancelled(closing, run_thread, monkeypatch, part, step):
+def test_server_close_cancels_waiting_takes(closing, run_thread, monkeypatch, part, step):
     acc = sparse(closing.address)
     call, future = run_thread(acc.take_grad, 1), acc.submit_take(1)
     wait_for_waiters(acc, 2)
@@ -121,7 +121,7 @@ def test_take_that_waits_while_the_server_closes_is_cancelled(closing, run_threa
     assert isinstance(future.exception(), gq.CancelledError)
 
 
-def test_take_does_not_wait_forever_behind_one_whose_event_loop_was_closed(closing, run_thread):
+def test_take_is_not_blocked_by_an_async_take_on_a_closed_event_loop(closing, run_thread):
     acc, loop = sparse(closing.address), asyncio.new_event_loop()
     task = loop.create_task(acc.take_grad_async(5))
     loop.run_until_complete(asyncio.sleep(0))
@@ -130,13 +130,13 @@ def test_take_does_not_wait_forever_behind_one_whose_event_loop_was_closed(closi
     loop.close()
     accept(acc, [0], ROW)
     for peer in closing._service.budget.peers:
-        peer.busy_since = peer.busy_since and 0.0  # as if it had waited for long
+        peer.busy_since = peer.busy_since and 0.0  # Simulate a long wait.
         peer.send_heartbeat()
     assert behind.result().num_gradients == 1
     task._log_destroy_pending = False
 
 
-def test_client_that_is_about_to_say_hello_while_the_server_closes_is_told(closing, run_thread, monkeypatch):
+def test_handshake_during_server_close_raises_closed_error(closing, run_thread, monkeypatch):
     authenticate = Channel.authenticate
 
     def closing_first(channel, key):
@@ -150,11 +150,11 @@ def test_client_that_is_about_to_say_hello_while_the_server_closes_is_told(closi
         Client(closing.address)
 
 
-# Handles that were pickled
+# Pickled handles
 
 
 @pytest.mark.parametrize("here", ["of the server", "over the socket"])
-def test_pickled_handle_of_a_closed_round_is_closed_and_makes_none(server, here):
+def test_unpickling_a_closed_accumulator_raises_and_does_not_recreate_it(server, here):
     acc = gq.SparseConditionalAccumulator(
         "float32", (None, 4), f"pickled {here}", target=server if "server" in here else server.address
     )
@@ -169,7 +169,7 @@ def test_pickled_handle_of_a_closed_round_is_closed_and_makes_none(server, here)
         gq.attach(f"pickled {here}", server.address)
 
 
-def test_pickled_handle_at_a_new_server_is_closed(tmp_path):
+def test_unpickling_a_handle_on_a_new_server_raises_closed_error(tmp_path):
     path = tmp_path / "server"
     with gq.Server(path) as server:
         pickled = pickle.dumps(sparse(server.address))
@@ -179,7 +179,7 @@ def test_pickled_handle_at_a_new_server_is_closed(tmp_path):
         assert sparse(server.address).num_accumulated() == 0
 
 
-def test_pickled_handle_of_a_round_whose_name_another_has_is_rejected(server):
+def test_unpickling_raises_if_the_name_now_has_a_different_spec(server):
     acc = sparse(server.address, "renamed")
     pickled = pickle.dumps(acc)
     acc.close()
@@ -190,12 +190,12 @@ def test_pickled_handle_of_a_round_whose_name_another_has_is_rejected(server):
     other.close()
 
 
-# A full queue
+# A full listen backlog
 
 
 @pytest.fixture
 def full(tmp_path):
-    """A listener whose queue is full."""
+    """A listening socket whose backlog is full."""
     path, clients = str(tmp_path / "socket"), []
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
         listener.bind(path)
@@ -212,7 +212,7 @@ def full(tmp_path):
                 client.close()
 
 
-def test_dial_when_the_queue_is_full_waits_for_its_turn(full, monkeypatch):
+def test_dial_retries_while_the_backlog_is_full(full, monkeypatch):
     path, listener = full
     naps = []
 
@@ -226,7 +226,7 @@ def test_dial_when_the_queue_is_full_waits_for_its_turn(full, monkeypatch):
     assert len(naps) >= 1
 
 
-def test_dial_when_the_queue_stays_full_is_unavailable_after_the_deadline(full, monkeypatch):
+def test_dial_times_out_if_the_backlog_stays_full(full, monkeypatch):
     path, _ = full
     now = [0.0]
     monkeypatch.setattr(address, "monotonic", lambda: now[0])
@@ -236,13 +236,13 @@ def test_dial_when_the_queue_stays_full_is_unavailable_after_the_deadline(full, 
     assert 30 <= now[0] < 45
 
 
-def test_server_closed_by_a_signal_handler_that_interrupts_its_close_is_closed_once(closing, monkeypatch):
+def test_reentrant_server_close_from_a_signal_handler_is_a_no_op(closing, monkeypatch):
     acc = sparse(closing.address)
     accept(acc, [0], ROW)
     nested = []
 
     def say_bye(session, original=Session.say_bye):
-        nested.append(closing.close())  # as a handler of a second SIGTERM does
+        nested.append(closing.close())  # The handler of a second SIGTERM would do this.
         original(session)
 
     monkeypatch.setattr(Session, "say_bye", say_bye)
@@ -252,7 +252,7 @@ def test_server_closed_by_a_signal_handler_that_interrupts_its_close_is_closed_o
         acc.num_accumulated()
 
 
-def test_take_interrupted_after_its_connection_was_closed_writes_to_no_other_file(closing, monkeypatch, tmp_path):
+def test_interrupted_take_does_not_write_to_a_reused_descriptor(closing, monkeypatch, tmp_path):
     acc = sparse(closing.address)
     accept(acc, [0], ROW)
     others = []
@@ -273,8 +273,9 @@ def test_take_interrupted_after_its_connection_was_closed_writes_to_no_other_fil
     assert (tmp_path / "other").read_bytes() == b""
 
 
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # Ctrl-C in a callback is only printed
-def test_close_of_a_hosted_handle_that_ctrl_c_interrupted_at_any_function_is_finished_by_the_next(closing):
+# Python only prints Ctrl-C in callbacks.
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+def test_second_close_finishes_a_hosted_handle_close_interrupted_at_any_call(closing):
     entry, was_cut_off = 0, True
     while was_cut_off:
         acc = closing.accumulator("float32", (None, 4), "emb")
@@ -288,7 +289,7 @@ def test_close_of_a_hosted_handle_that_ctrl_c_interrupted_at_any_function_is_fin
     assert entry > 5
 
 
-def test_handle_whose_opening_ctrl_c_interrupted_does_not_keep_its_round(closing, monkeypatch):
+def test_interrupted_open_does_not_leak_the_accumulator(closing, monkeypatch):
     kept = sparse(closing.address, "kept")
     exchange = Client.exchange
 
@@ -309,7 +310,7 @@ def test_accumulator_without_a_handle_survives_an_interrupted_attach(closing, mo
     accept(acc, [0], ROW)
     (hosted,) = closing._service.rounds.all()
     for handle in tuple(hosted.handles):
-        closing._service.rounds.lose(hosted, handle)  # as when its client was killed
+        closing._service.rounds.lose(hosted, handle)  # Simulate a killed client.
 
     def interrupt(*_):
         raise KeyboardInterrupt
@@ -322,7 +323,7 @@ def test_accumulator_without_a_handle_survives_an_interrupted_attach(closing, mo
     assert gq.attach("emb", closing.address).num_accumulated() == 1
 
 
-def test_session_is_looked_at_by_one_thread_at_a_time(closing, monkeypatch):
+def test_session_socket_is_polled_only_under_the_client_lock(closing, monkeypatch):
     client, owned = Client(closing.address), []
     readable = Channel.readable
 
@@ -337,22 +338,23 @@ def test_session_is_looked_at_by_one_thread_at_a_time(closing, monkeypatch):
     assert owned == [True, True]
 
 
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # Ctrl-C in a callback is only printed
-def test_handle_whose_opening_ctrl_c_interrupted_at_any_function_does_not_keep_its_round(closing):
+# Python only prints Ctrl-C in callbacks.
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+def test_open_interrupted_at_any_call_does_not_leak_the_accumulator(closing):
     kept, made = sparse(closing.address, "kept"), []
     entry, was_cut_off = 0, True
     while was_cut_off:
-        kept.num_accumulated()  # so that there is a connection
+        kept.num_accumulated()  # This opens a connection.
         was_cut_off = cut_off(lambda name=f"emb {entry}": made.append(sparse(closing.address, name)), entry)
-        while made:  # also if Python dropped the interrupt
+        while made:  # Python may have swallowed the interrupt.
             made.pop().close()
-        kept.num_accumulated()  # takes with it what was dropped
+        kept.num_accumulated()  # This call also releases the dropped handles.
         wait_until(lambda: len(closing._service.rounds.all()) == 1, f"the end of the round, cut off at {entry},")
         entry += 1
     assert entry > 50
 
 
-def test_round_whose_last_handle_was_dropped_ends_although_its_process_makes_no_further_call(closing):
+def test_accumulator_is_freed_when_an_idle_process_drops_the_last_handle(closing):
     acc = sparse(closing.address)
     accept(acc, [0], ROW)
     del acc
@@ -360,36 +362,36 @@ def test_round_whose_last_handle_was_dropped_ends_although_its_process_makes_no_
     wait_until(lambda: not closing._service.rounds.all(), "the end of the round")
 
 
-def test_session_continues_although_the_release_of_a_dropped_handle_takes_long(closing):
+def test_session_survives_a_slow_release_of_a_dropped_handle(closing):
     acc = sparse(closing.address)
     (anchor,) = [peer for peer in closing._service.budget.peers if peer.is_anchor]
     anchor.busy_since = 0.0
-    anchor.send_heartbeat()  # to whoever has waited for so long
+    anchor.send_heartbeat()  # The server sends this to a client that has waited long.
     assert acc._target._client.alive
 
 
-def test_connections_to_servers_that_have_been_closed_go_with_the_next_one():
+def test_connections_to_closed_servers_do_not_leak_descriptors():
     counts = []
     for _ in range(10):
         with gq.Server() as server, sparse(server.address) as acc:
             accept(acc, np.arange(1000), np.ones((1000, 4), np.float32))
             acc.take_grad(1)
         counts.append(len(descriptors()))
-    assert counts[-1] < counts[0] + 10  # each has three
+    assert counts[-1] < counts[0] + 10  # Leaking would add three per server.
 
 
-def test_round_that_is_over_is_not_kept_by_the_session_of_its_worker(closing):
+def test_workers_session_does_not_keep_a_closed_accumulator_alive(closing):
     kept, acc = sparse(closing.address, "kept"), sparse(closing.address)
     accept(acc, [0], ROW, worker="w")
     hosted = weakref.ref(closing._service.rounds._rounds["emb"])
     acc.close()
     del acc
-    kept.num_accumulated()  # takes with it what was dropped
+    kept.num_accumulated()  # This call also releases the dropped handles.
     gc.collect()
     wait_until(lambda: hosted() is None, "the end of the round")
 
 
-def test_session_forgets_the_workers_of_rounds_that_others_have_closed(closing):
+def test_session_drops_its_leases_on_accumulators_closed_by_others(closing):
     chief, _kept = sparse(closing.address), sparse(closing.address, "kept")
     rounds = closing._service.rounds
     hosted, kept = rounds._rounds["emb"], rounds._rounds["kept"]

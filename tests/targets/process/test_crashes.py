@@ -1,4 +1,4 @@
-"""A server with a folder: what comes back after a crash at any moment."""
+"""The state that a server restores from its checkpoint folder after a crash at any moment."""
 
 import logging
 import shutil
@@ -19,7 +19,7 @@ from tests.targets.process.running import exit_code, kill, start
 DUPLICATE = gq.ApplyStatus.DUPLICATE
 
 
-def test_every_change_is_saved_before_it_is_answered(folder):
+def test_every_change_is_saved_before_the_reply(folder):
     with serving(folder, every=0) as server:
         acc = sparse(server, expected_workers=3, max_per_worker=2)
         accept(acc, [3], [1.0], worker=0, sequence=0)
@@ -27,7 +27,7 @@ def test_every_change_is_saved_before_it_is_answered(folder):
             again = sparse(other, expected_workers=3, max_per_worker=2)
             assert apply(again, [3], [1.0], worker=0, sequence=0).status is DUPLICATE
             assert_rows(again.take_grad(1), [3], [1.0])
-        apply(acc, [3], [1.0], worker=1, sequence=9, local_step=-1)  # stale: only its mark changes
+        apply(acc, [3], [1.0], worker=1, sequence=9, local_step=-1)  # It is stale, so only the sequence number changes.
         acc.worker(2).leave()
         acc.set_global_step(7)
         with after_a_crash_now(folder) as other:
@@ -38,13 +38,13 @@ def test_every_change_is_saved_before_it_is_answered(folder):
             assert sparse(other, expected_workers=3, max_per_worker=2).num_accumulated() == 0
 
 
-def test_what_was_accepted_since_the_last_save_is_sent_again_and_nothing_else(folder):
+def test_only_gradients_since_the_last_save_must_be_resent_after_a_crash(folder):
     with serving(folder) as server:
         acc = sparse(server)
         for sequence in range(3):
             accept(acc, [sequence], [1.0], worker="a", sequence=sequence)
             if sequence == 1:
-                acc.publish(0)  # which saves
+                acc.publish(0)  # This triggers a save.
         with after_a_crash_now(folder) as other:
             again = sparse(other)
             assert again.last_sequence("a") == 1
@@ -53,7 +53,7 @@ def test_what_was_accepted_since_the_last_save_is_sent_again_and_nothing_else(fo
 
 
 @pytest.mark.parametrize("kind", ["take_grad", "submit_take", "take_grad_async"])
-def test_round_that_was_delivered_never_comes_again(folder, kind):
+def test_delivered_round_is_not_redelivered_after_a_crash(folder, kind):
     import asyncio
 
     takes = {
@@ -74,7 +74,7 @@ def test_round_that_was_delivered_never_comes_again(folder, kind):
                 return again.num_undelivered == 0
 
         if kind == "take_grad_async":
-            wait_until(is_saved, "a delivered round")  # a coroutine does not wait for the server to say so
+            wait_until(is_saved, "a delivered round")  # An async take does not wait for the save.
         assert is_saved()
 
 
@@ -94,7 +94,7 @@ def test_published_steps_and_discarded_gradients_are_saved_at_once(folder):
             assert sparse(other).global_step == 7
 
 
-def test_round_on_its_way_comes_again_whole_and_alone_with_its_step(folder, run_thread, caplog):
+def test_in_flight_round_is_redelivered_unchanged_after_a_crash(folder, run_thread, caplog):
     engine = available_engines()[-1]
     with serving(folder) as server:
         acc = sparse(server)
@@ -115,7 +115,7 @@ def test_round_on_its_way_comes_again_whole_and_alone_with_its_step(folder, run_
         assert_rows(taken, [0], [1.0])
 
 
-def test_round_that_is_given_back_after_it_had_arrived_is_saved_as_such(folder, monkeypatch):
+def test_take_retracted_after_its_acknowledgment_is_saved_as_undelivered(folder, monkeypatch):
     from gradquorum.targets.process.client.session import Client
 
     with serving(folder) as server:
@@ -123,7 +123,7 @@ def test_round_that_is_given_back_after_it_had_arrived_is_saved_as_such(folder, 
         accept(acc, [0], [1.0])
 
         def interrupted(self, connection):
-            raise KeyboardInterrupt  # when the server has heard that the round arrived
+            raise KeyboardInterrupt  # The server has already received the acknowledgment.
 
         with monkeypatch.context() as patch:
             patch.setattr(Client, "check_in", interrupted)
@@ -135,7 +135,7 @@ def test_round_that_is_given_back_after_it_had_arrived_is_saved_as_such(folder, 
 
 
 def saves_that_wait(monkeypatch):
-    """Let the server save deliveries only when told; return two events: that it is about to, and that it may."""
+    """Gate the saves of deliveries. Return two events: one signals that a save is pending, the other allows it."""
     save = HostedRound.try_to_save
     saving, may_save = threading.Event(), threading.Event()
 
@@ -149,8 +149,8 @@ def saves_that_wait(monkeypatch):
 
 
 @pytest.mark.slow
-def test_round_whose_taker_dies_while_its_delivery_is_saved_comes_again(folder, monkeypatch):
-    """Its take has never returned: it waits for the server to say that the delivery is on disk."""
+def test_round_is_redelivered_if_the_taker_dies_while_the_delivery_is_saved(folder, monkeypatch):
+    """The take never returned, because it waits for the server to confirm that the delivery is on disk."""
     with serving(folder) as server:
         acc = sparse(server)
         accept(acc, [0], [1.0])
@@ -163,7 +163,7 @@ def test_round_whose_taker_dies_while_its_delivery_is_saved_comes_again(folder, 
         assert acc.global_step == 1
 
 
-def test_round_that_a_coroutine_has_does_not_come_again_when_its_process_ends_before_that_is_saved(folder, monkeypatch):
+def test_async_take_is_not_redelivered_if_its_process_exits_before_the_save(folder, monkeypatch):
     with serving(folder) as server:
         acc = sparse(server)
         accept(acc, [0], [1.0])
@@ -174,7 +174,7 @@ def test_round_that_a_coroutine_has_does_not_come_again_when_its_process_ends_be
             acc.take_grad(1, timeout=0.2)
 
 
-def test_round_can_be_looked_at_while_it_cannot_be_saved(folder, monkeypatch, caplog):
+def test_accumulator_can_be_queried_while_saves_fail(folder, monkeypatch, caplog):
     def is_full(*arguments, **options):
         raise OSError(28, "No space left on device")
 
@@ -189,7 +189,7 @@ def test_round_can_be_looked_at_while_it_cannot_be_saved(folder, monkeypatch, ca
         assert_rows(acc.take_grad(1), [0], [1.0])
 
 
-def test_server_saves_nothing_to_a_folder_that_took_the_place_of_its_own(folder):
+def test_server_does_not_save_to_a_replaced_folder(folder):
     with serving(folder, every=0) as server:
         acc = sparse(server)
         accept(acc, [0], [1.0])
@@ -204,7 +204,7 @@ def test_server_saves_nothing_to_a_folder_that_took_the_place_of_its_own(folder)
             server.close()
 
 
-def test_round_closed_for_all_leaves_the_file_in_a_folder_that_took_the_place_of_its_own(folder):
+def test_close_for_all_does_not_delete_from_a_replaced_folder(folder):
     with serving(folder, every=0) as server:
         acc = sparse(server)
         accept(acc, [0], [1.0])
@@ -216,7 +216,7 @@ def test_round_closed_for_all_leaves_the_file_in_a_folder_that_took_the_place_of
                 assert_rows(gq.attach("emb", restored.address).take_grad(1), [7], [1.0])
 
 
-def test_changed_round_is_saved_from_time_to_time(folder):
+def test_changed_accumulator_is_saved_periodically(folder):
     with serving(folder, every=0.02) as server:
         acc = sparse(server)
         for sequence in range(2):
@@ -230,7 +230,7 @@ def test_changed_round_is_saved_from_time_to_time(folder):
 
 
 @pytest.mark.slow
-def test_delivery_that_could_not_be_saved_is_saved_although_nothing_else_changes(folder, monkeypatch):
+def test_failed_save_of_a_delivery_is_retried_without_further_changes(folder, monkeypatch):
     def write_checkpoint(*arguments, **options):
         monkeypatch.undo()
         raise OSError("no space")
@@ -253,7 +253,7 @@ def test_delivery_that_could_not_be_saved_is_saved_although_nothing_else_changes
         wait_until(is_saved, "the second attempt")
 
 
-def test_unchanged_round_is_not_written_again(folder, monkeypatch):
+def test_unchanged_accumulator_is_not_saved_again(folder, monkeypatch):
     written = []
     write = checkpoints.write_checkpoint
     monkeypatch.setattr(
@@ -268,7 +268,7 @@ def test_unchanged_round_is_not_written_again(folder, monkeypatch):
         assert len(written) == count
 
 
-def test_workers_have_to_join_again_and_those_that_left_are_gone(folder):
+def test_after_a_crash_live_workers_must_rejoin_and_departed_ones_stay_gone(folder):
     options = {"expected_workers": 2, "max_per_worker": 1}
     with serving(folder) as server:
         acc = sparse(server, **options)
@@ -278,14 +278,14 @@ def test_workers_have_to_join_again_and_those_that_left_are_gone(folder):
         with after_a_crash_now(folder) as other:
             again = sparse(other, **options)
             assert again.num_workers == 0
-            with pytest.raises(gq.DeadlineExceededError):  # the live one may come back and bring another's
+            with pytest.raises(gq.DeadlineExceededError):  # The quorum is not yet known to be unreachable.
                 again.take_grad(2, timeout=0)
             again.worker("live")
             with pytest.raises(gq.UnavailableError, match=r"1 workers live, 2 gradients needed.*left: 'gone'"):
                 again.take_grad(2, timeout=0)
 
 
-def test_changed_round_is_saved_although_there_was_no_memory_the_first_time(folder, monkeypatch, caplog):
+def test_periodic_save_is_retried_after_a_memory_error(folder, monkeypatch, caplog):
     def write_checkpoint(*arguments, **options):
         monkeypatch.undo()
         raise MemoryError
@@ -298,7 +298,7 @@ def test_changed_round_is_saved_although_there_was_no_memory_the_first_time(fold
 
 
 @pytest.mark.parametrize("why", ["worker", "disk"])
-def test_memory_of_applies_that_fail_because_of_a_checkpoint_is_used_again(folder, monkeypatch, why):
+def test_applies_failing_on_a_checkpoint_error_leak_no_memory(folder, monkeypatch, why):
     def write_checkpoint(*arguments, **options):
         raise OSError("no space")
 

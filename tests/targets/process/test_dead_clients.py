@@ -1,4 +1,4 @@
-"""What becomes of rounds, memory and the other workers when a taker or a worker dies."""
+"""What happens to rounds, memory and the other workers when a taker or a worker dies."""
 
 import contextlib
 import signal
@@ -17,14 +17,14 @@ from tests.targets.process.running import exit_code, hear, kill, start, start_co
 
 
 @pytest.mark.parametrize("num_rows", [1, 1000], ids=["small", "large"])
-def test_taker_killed_before_it_acknowledges_leaves_its_round_to_the_next_take(server, name, num_rows):
+def test_round_is_redelivered_if_the_taker_dies_before_acknowledging(server, name, num_rows):
     acc = sparse(server.address, shared_name=name)
     accept(acc, np.arange(num_rows), ROWS[:num_rows])
     assert exit_code(start(children.take_and_die, server.address, name, "Acknowledge")) == -signal.SIGKILL
     wait_until(lambda: acc.num_undelivered == 1, "the round of the dead")
     assert (acc.global_step, acc.num_accumulated()) == (1, 0)
     accept(acc, [0], np.full((1, 4), 9, np.float32))
-    taken = acc.take_grad(5, timeout=0)  # whatever it asks for
+    taken = acc.take_grad(5, timeout=0)  # A redelivery ignores the requested quorum.
     assert (taken.num_gradients, taken.step, acc.global_step) == (1, 0, 1)
     np.testing.assert_array_equal(taken.values, ROWS[:num_rows])
     assert acc.take_grad(1, timeout=0).values[0, 0] == 9
@@ -32,7 +32,7 @@ def test_taker_killed_before_it_acknowledges_leaves_its_round_to_the_next_take(s
 
 @pytest.mark.parametrize("seconds", [0.0, 0.3], ids=["at once", "after a while"])
 @pytest.mark.parametrize("how", ["blocking", "future"])
-def test_taker_killed_before_it_reads_the_answer_to_its_acknowledgement_leaves_its_round(server, name, how, seconds):
+def test_round_is_redelivered_if_the_taker_dies_before_reading_the_ack_reply(server, name, how, seconds):
     acc = sparse(server.address, shared_name=name)
     accept(acc, [0], ROWS[:1])
     assert exit_code(start(children.take_and_die_unanswered, server.address, name, how, seconds)) == -signal.SIGKILL
@@ -40,7 +40,7 @@ def test_taker_killed_before_it_reads_the_answer_to_its_acknowledgement_leaves_i
     np.testing.assert_array_equal(acc.take_grad(1, timeout=0).values, ROWS[:1])
 
 
-def test_round_of_a_take_that_has_returned_does_not_come_again_when_its_taker_is_killed(tmp_path):
+def test_round_is_not_redelivered_if_the_taker_dies_after_the_take_returned(tmp_path):
     with gq.Server(tmp_path / "server") as server:
         acc = server.accumulator("float32", (5, 1), "emb")
         accept(acc, [0], [1.0])
@@ -64,18 +64,16 @@ def test_round_of_a_killed_taker_outlives_the_last_worker(tmp_path):
         assert server.accumulator("float32", (5, 1), "emb").take_grad(1, timeout=0).workers == ("w",)
 
 
-def test_gradients_that_go_with_a_handle_that_nobody_closed_are_logged(server, caplog):
+def test_gradients_discarded_with_an_unclosed_handle_are_logged(server, caplog):
     accept(sparse(server.address, shared_name="dropped"), [0], ROWS[:1])
     logged = "1 gradients were discarded: the last handle on the accumulator 'dropped' was dropped"
     wait_until(lambda: logged in caplog.text, "a line in the log")
 
 
-def test_round_that_arrived_without_the_server_knowing_is_logged_and_is_what_the_next_take_gets(
-    server, name, monkeypatch, caplog
-):
+def test_failed_acknowledgment_is_logged_and_the_round_is_redelivered(server, name, monkeypatch, caplog):
     acc = sparse(server.address, shared_name=name)
     other, connection = start_connected(children.be_worker, server.address, name, "w")
-    assert hear(connection) == "joined"  # so that the round outlives this process's session
+    assert hear(connection) == "joined"  # The worker keeps the accumulator alive after our session ends.
     accept(acc, [0], ROWS[:1])
     send = session.Client.send
 
@@ -94,9 +92,7 @@ def test_round_that_arrived_without_the_server_knowing_is_logged_and_is_what_the
 
 
 @pytest.mark.parametrize("num_dropped", [0, 1])
-def test_round_is_not_lost_when_a_signal_handler_asks_the_server_before_it_raises(
-    server, name, monkeypatch, num_dropped
-):
+def test_round_is_not_lost_if_a_signal_handler_calls_the_server_and_raises(server, name, monkeypatch, num_dropped):
     acc = sparse(server.address, shared_name=name)
     others = [sparse(server.address) for _ in range(num_dropped)]
     accept(acc, [0], ROWS[:1])
@@ -105,7 +101,7 @@ def test_round_is_not_lost_when_a_signal_handler_asks_the_server_before_it_raise
     def interrupted(self, connection):
         check_in(self, connection)
         monkeypatch.undo()
-        others.clear()  # which is said to the server before the next question
+        others.clear()  # The dropped handles are released before the next request.
         asked.append((acc.num_accumulated(), acc.global_step))
         raise KeyboardInterrupt
 
@@ -116,7 +112,7 @@ def test_round_is_not_lost_when_a_signal_handler_asks_the_server_before_it_raise
     np.testing.assert_array_equal(acc.take_grad(1, timeout=0).values, ROWS[:1])
 
 
-def test_taker_killed_while_it_waits_leaves_its_turn_to_the_next(server, name, run_thread):
+def test_next_take_proceeds_when_a_waiting_taker_is_killed(server, name, run_thread):
     acc = sparse(server.address, shared_name=name)
     process = start(children.take_and_die, server.address, name, "none")
     wait_for_waiters(acc, 1)
@@ -129,7 +125,7 @@ def test_taker_killed_while_it_waits_leaves_its_turn_to_the_next(server, name, r
 
 
 @pytest.mark.parametrize("num_rows", [1, 1000], ids=["small", "large"])
-def test_worker_killed_between_copy_and_commit_has_added_nothing_and_its_memory_is_freed(server, name, num_rows):
+def test_worker_killed_between_copy_and_commit_adds_nothing_and_leaks_nothing(server, name, num_rows):
     acc = sparse(server.address, shared_name=name)
     before = server._service.budget.held_bytes
     process = start(children.apply_and_die, server.address, name, num_rows, "Apply")
@@ -149,7 +145,7 @@ def test_restarted_worker_continues_after_the_last_sequence(server, name):
     assert acc.take_grad(15, timeout=0).num_gradients == 15
 
 
-def test_apply_checked_while_its_process_is_found_dead_does_not_bring_the_worker_back(tmp_path, monkeypatch):
+def test_apply_racing_with_session_cleanup_does_not_revive_the_worker(tmp_path, monkeypatch):
     with gq.Server(tmp_path / "server") as server:
         kept = server.accumulator("float32", (5, 1), "emb")
         acc = gq.attach("emb", server.address)
@@ -179,7 +175,7 @@ def test_apply_checked_while_its_process_is_found_dead_does_not_bring_the_worker
         assert kept.num_workers == 0
 
 
-def test_take_ends_as_soon_as_too_many_workers_have_been_killed(server, name, run_thread):
+def test_take_raises_as_soon_as_too_many_workers_are_killed(server, name, run_thread):
     acc = gq.SparseConditionalAccumulator(
         "float32", (5, 1), name, target=server.address, expected_workers=4, max_per_worker=1
     )
@@ -195,7 +191,7 @@ def test_take_ends_as_soon_as_too_many_workers_have_been_killed(server, name, ru
     error = take.error()
     assert isinstance(error, gq.UnavailableError)
     assert (error.live, error.needed, set(error.left)) == (2, 3, {0, 2})
-    for number in (1, 3):  # the others go on
+    for number in (1, 3):  # The surviving workers continue.
         workers[number][1].send("apply")
         assert hear(workers[number][1]) == 0
         workers[number][1].send(None)
@@ -203,7 +199,7 @@ def test_take_ends_as_soon_as_too_many_workers_have_been_killed(server, name, ru
     assert acc.take_grad(2, timeout=0).num_gradients == 2
 
 
-def test_worker_that_is_live_in_another_process_is_logged(server, name, caplog):
+def test_joining_as_a_worker_active_in_another_process_is_logged(server, name, caplog):
     acc = gq.SparseConditionalAccumulator("float32", (5, 1), name, target=server.address)
     process, connection = start_connected(children.be_worker, server.address, name, 0)
     assert hear(connection) == "joined"
@@ -212,19 +208,19 @@ def test_worker_that_is_live_in_another_process_is_logged(server, name, caplog):
     acc.worker(0)
     assert "worker 0 is already active on another connection" in caplog.text
     caplog.clear()
-    acc.worker(0)  # a second one of this process goes on for the first
+    acc.worker(0)  # Rejoining from the same process is not logged.
     assert not caplog.records
     kill(process)
 
 
-def test_chief_that_finds_the_workers_of_a_killed_one_is_told_how_to_end_them(server, name, caplog):
+def test_new_chief_logs_how_to_stop_the_workers_of_a_killed_chief(server, name, caplog):
     spec = dict(target=server.address, expected_workers=1, max_per_worker=1)
     acc = gq.SparseConditionalAccumulator("float32", (5, 1), name, **spec)
     gq.SyncReplicas(acc, 1, num_workers=1, update=print)
     assert not caplog.records
     process, connection = start_connected(children.be_worker, server.address, name, 0)
     assert hear(connection) == "joined"
-    gq.SyncReplicas(acc, 1, num_workers=1, update=print)  # the group was there first: those are this chief's workers
+    gq.SyncReplicas(acc, 1, num_workers=1, update=print)  # This handle predates the worker, so nothing is logged.
     assert not caplog.records
     gq.SyncReplicas(gq.SparseConditionalAccumulator("float32", (5, 1), name, **spec), 1, num_workers=1, update=print)
     assert "1 workers were here before this chief" in caplog.text
@@ -235,7 +231,7 @@ def test_chief_that_finds_the_workers_of_a_killed_one_is_told_how_to_end_them(se
     kill(process)
 
 
-def test_round_without_a_name_ends_with_the_process_that_had_it(tmp_path):
+def test_unnamed_accumulator_is_freed_when_its_process_dies(tmp_path):
     with gq.Server(tmp_path / "server") as server:
         accs = [sparse(server.address), sparse(server.address, shared_name="emb")]
         for acc in accs:

@@ -1,4 +1,4 @@
-"""What clients hear of a server that dies, stops, is slow, or is not there, and what is not taken for that."""
+"""The errors that clients get from a dead, suspended or missing server. A slow server does not count as dead."""
 
 import os
 import resource
@@ -19,11 +19,11 @@ from tests.targets.process.rows import ROWS, sparse
 from tests.targets.process.running import hear, kill, start_connected
 
 SOON = 20.0
-"""Seconds: far less than the 30 after which a silent server counts as dead; a death is seen at once."""
+"""A limit in seconds, well below the 30 s timeout for a silent server. A killed server is detected at once."""
 
 
 class Hosts:
-    """Servers in processes of their own, all at one address."""
+    """Servers in separate processes, all at the same address."""
 
     def __init__(self, address):
         self.address = str(address)
@@ -50,7 +50,7 @@ def hosts(tmp_path):
 
 
 def drop_first(monkeypatch, count):
-    """Make servers of this process drop that many connections before their key is proven, as slow ones are."""
+    """Make this process's servers drop the first `count` connections, as if authentication had timed out."""
     challenge, drops = channel.Channel.challenge, iter(range(count))
 
     def demand_or_drop(self, key):
@@ -61,21 +61,21 @@ def drop_first(monkeypatch, count):
     monkeypatch.setattr(channel.Channel, "challenge", demand_or_drop)
 
 
-def test_client_too_slow_to_prove_its_key_tries_again(monkeypatch):
-    monkeypatch.setattr(session, "AUTHENTICATE_SECONDS", 0.0)  # any client counts as slow
+def test_client_retries_after_an_authentication_timeout(monkeypatch):
+    monkeypatch.setattr(session, "AUTHENTICATE_SECONDS", 0.0)  # Every client counts as slow.
     drop_first(monkeypatch, 3)
     with gq.Server() as server, sparse(server.address) as acc:
         assert acc.num_accumulated() == 0
 
 
-def test_client_that_is_dropped_at_once_does_not_try_again(monkeypatch):
+def test_client_does_not_retry_if_it_is_dropped_immediately(monkeypatch):
     drop_first(monkeypatch, 1)
     with gq.Server() as server, pytest.raises(gq.UnavailableError, match="cannot be reached"):
         sparse(server.address)
 
 
 @pytest.mark.slow
-def test_client_that_is_dropped_again_and_again_gives_up(monkeypatch):
+def test_client_gives_up_after_repeated_drops(monkeypatch):
     monkeypatch.setattr(session, "AUTHENTICATE_SECONDS", 0.0)
     monkeypatch.setattr(session, "ANSWER_SECONDS", 0.5)
     drop_first(monkeypatch, 10**9)
@@ -118,7 +118,7 @@ WAITS["WaitPublished"] = (wait_for_parameters, 1)
 
 
 def start_waiting(run_thread, address, sent, what):
-    """Make a call that waits, and return it when its request has been sent."""
+    """Start a blocking call in a thread, and return the call once its request has been sent."""
     blocking, times = WAITS[what]
     acc = sparse(address, max_bytes=100_000, on_full="block", compact=False)
     call = run_thread(blocking, acc)
@@ -128,7 +128,7 @@ def start_waiting(run_thread, address, sent, what):
 
 
 @pytest.mark.parametrize("what", WAITS)
-def test_server_killed_under_a_call_that_waits_is_unavailable_at_once(hosts, run_thread, sent, what):
+def test_blocked_call_raises_at_once_when_the_server_is_killed(hosts, run_thread, sent, what):
     process = hosts.start()
     call = start_waiting(run_thread, hosts.address, sent, what)
     killed = time.monotonic()
@@ -142,7 +142,7 @@ def test_server_killed_under_a_call_that_waits_is_unavailable_at_once(hosts, run
 
 @pytest.mark.parametrize("what", WAITS)
 @pytest.mark.slow
-def test_server_that_stops_is_unavailable_when_the_deadline_has_passed(hosts, run_thread, sent, monkeypatch, what):
+def test_blocked_call_times_out_when_the_server_is_suspended(hosts, run_thread, sent, monkeypatch, what):
     monkeypatch.setattr(session, "ANSWER_SECONDS", 2.0)
     process = hosts.start(2.0)
     call = start_waiting(run_thread, hosts.address, sent, what)
@@ -152,7 +152,7 @@ def test_server_that_stops_is_unavailable_when_the_deadline_has_passed(hosts, ru
     assert error.outcome_known is (what != "Apply")
 
 
-def test_server_that_stops_holds_up_nobody_who_wants_another(hosts, run_thread):
+def test_suspended_server_does_not_block_connections_to_other_servers(hosts, run_thread):
     process = hosts.start()
     os.kill(process.pid, signal.SIGSTOP)
     wait_until(lambda: has_stopped(process), "a server that has stopped")
@@ -166,7 +166,7 @@ def test_server_that_stops_holds_up_nobody_who_wants_another(hosts, run_thread):
 
 
 def has_stopped(process):
-    """Whether all its threads have: a signal reaches one after the other."""
+    """Return whether all threads of the process have stopped. A signal stops them one at a time."""
     return all(b") T " in stat.read_bytes() for stat in Path(f"/proc/{process.pid}/task").glob("*/stat"))
 
 
@@ -180,7 +180,7 @@ READS = {"num_accumulated": lambda acc: acc.num_accumulated(), "global_step": la
 
 @pytest.mark.parametrize("what", [*CHANGES, *READS])
 @pytest.mark.slow
-def test_outcome_of_a_change_without_an_answer_is_not_known(hosts, monkeypatch, what):
+def test_outcome_is_unknown_after_a_timeout_only_for_mutating_calls(hosts, monkeypatch, what):
     monkeypatch.setattr(session, "ANSWER_SECONDS", 2.0)
     process = hosts.start(2.0)
     acc = sparse(hosts.address)
@@ -192,16 +192,16 @@ def test_outcome_of_a_change_without_an_answer_is_not_known(hosts, monkeypatch, 
 
 
 @pytest.mark.slow
-def test_server_that_is_only_busy_is_waited_for(hosts, run_thread, monkeypatch):
+def test_heartbeats_keep_a_long_wait_alive(hosts, run_thread, monkeypatch):
     monkeypatch.setattr(session, "ANSWER_SECONDS", 1.5)
-    hosts.start(0.5)  # it says three times as often as it must that it is there, also on a busy machine
+    hosts.start(0.5)  # Heartbeats come three times as often as needed, to tolerate a busy machine.
     acc = sparse(hosts.address)
     with pytest.raises(gq.DeadlineExceededError):
-        acc.take_grad(1, timeout=3.5)  # two deadlines long
+        acc.take_grad(1, timeout=3.5)  # This spans two reply timeouts.
     assert acc.num_accumulated() == 0
 
 
-def test_server_is_not_taken_for_dead_because_this_process_was_held_up(server, monkeypatch):
+def test_client_stall_is_not_mistaken_for_a_dead_server(server, monkeypatch):
     acc, late, readable = sparse(server.address), [], channel.Channel.readable
 
     def readable_late(self, seconds):
@@ -218,7 +218,7 @@ def test_server_is_not_taken_for_dead_because_this_process_was_held_up(server, m
     assert late
 
 
-def test_new_server_at_the_same_address_works_and_old_handles_say_that_theirs_is_gone(hosts, name):
+def test_new_server_at_the_same_address_works_and_old_handles_raise(hosts, name):
     first = hosts.start()
     old = sparse(hosts.address, shared_name=name)
     old.apply_grad([0], [[1.0] * 4])
@@ -236,20 +236,20 @@ def test_new_server_at_the_same_address_works_and_old_handles_say_that_theirs_is
     old.close()
 
 
-def test_no_server_at_the_address_is_unavailable(tmp_path):
+def test_missing_server_raises_unavailable_error(tmp_path):
     with pytest.raises(gq.UnavailableError, match="no server"):
         sparse(str(tmp_path / "nobody"))
 
 
-def test_client_that_can_open_no_more_files_is_told_so_and_its_session_continues(hosts):
+def test_client_out_of_descriptors_raises_and_its_session_continues(hosts):
     hosts.start()
     with sparse(hosts.address) as acc:
         accept(acc, [0], ROWS[:1])
         limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))  # those that are open stay so
+        resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))  # Open descriptors stay open.
         errors = []
         try:
-            for _ in range(2):  # for a block that was lent, then for a new connection
+            for _ in range(2):  # The first call needs a descriptor for a block, the second for a new connection.
                 try:
                     acc.apply_grad(range(1000), ROWS)
                 except gq.GradQuorumError as error:
@@ -263,21 +263,21 @@ def test_client_that_can_open_no_more_files_is_told_so_and_its_session_continues
 
 
 def is_asleep(pid):
-    """Whether no thread of a process is running or waiting for a core."""
+    """Return whether all threads of the process are sleeping."""
     return all("State:\tS" in path.read_text() for path in Path(f"/proc/{pid}/task").glob("*/status"))
 
 
 @pytest.mark.slow
-def test_server_that_can_open_no_more_files_ends_no_session(hosts, run_thread, monkeypatch):
+def test_server_out_of_descriptors_keeps_its_sessions(hosts, run_thread, monkeypatch):
     monkeypatch.setattr(session, "ANSWER_SECONDS", 2.0)
     process = hosts.start(2.0)
     with sparse(hosts.address) as acc:
         future = acc.submit_take(1)
-        acc.num_accumulated()  # so that this thread has a connection
+        acc.num_accumulated()  # This opens a connection for this thread.
         wait_until(lambda: is_asleep(process.pid), "the server to be back in accept, which reserves a descriptor")
         _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-        resource.prlimit(process.pid, resource.RLIMIT_NOFILE, (3, most))  # those that are open stay so
-        calls = [run_thread(acc.wait_published, 1) for _ in range(2)]  # Linux has a number ready for one of them
+        resource.prlimit(process.pid, resource.RLIMIT_NOFILE, (3, most))  # Open descriptors stay open.
+        calls = [run_thread(acc.wait_published, 1) for _ in range(2)]  # Only one gets the reserved descriptor.
         wait_until(lambda: not all(call.running for call in calls), "the end of the other")
         acc.publish(1)
         assert {type(call.error()) for call in calls} == {type(None), gq.UnavailableError}

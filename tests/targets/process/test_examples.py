@@ -1,4 +1,4 @@
-"""The examples run, and do what they say."""
+"""The `torchrun_style.py` example trains its model and validates its arguments."""
 
 import os
 import re
@@ -19,7 +19,7 @@ def check(output, errors):
     assert errors == ""
     found = re.fullmatch(r"200 steps; mean distance to the optimum: (\d\.\d+)\n", output)
     assert found, output
-    assert float(found[1]) < 0.2  # it is 1 before training
+    assert float(found[1]) < 0.2  # The distance is 1 before training.
 
 
 TORCHRUN_STYLE = [*STRICT_PYTHON, str(EXAMPLES / "torchrun_style.py")]
@@ -35,7 +35,7 @@ def run_torchrun_style(folder):
             stderr=subprocess.PIPE,
             text=True,
         )
-        for rank in (3, 1, 0, 2)  # whichever comes first
+        for rank in (3, 1, 0, 2)  # The ranks may start in any order.
     ]
     try:
         outputs = [process.communicate(timeout=100) for process in processes]
@@ -47,12 +47,12 @@ def run_torchrun_style(folder):
     assert [output for i, output in enumerate(outputs) if i != 2] == [("", "")] * 3
 
 
-def test_torchrun_style_twice_in_one_folder(tmp_path):
+def test_torchrun_style_runs_twice_in_one_folder(tmp_path):
     run_torchrun_style(tmp_path / "run")
     assert not (tmp_path / "run" / "handle").exists()
     make = "import pickle, sys, gradquorum as gq; sys.stdout.buffer.write(pickle.dumps(gq.shared_table(3, 'int32')))"
     dead = subprocess.run([sys.executable, "-c", make], capture_output=True, check=True, timeout=100).stdout
-    (tmp_path / "run" / "handle").write_bytes(dead)  # as a run that was killed leaves it
+    (tmp_path / "run" / "handle").write_bytes(dead)  # A killed run leaves such a dead handle.
     run_torchrun_style(tmp_path / "run")
 
 
@@ -64,7 +64,7 @@ def test_torchrun_style_twice_in_one_folder(tmp_path):
         (["x"], {"RANK": "0", "WORLD_SIZE": "1"}, "WORLD_SIZE: expected 2 or more .*, got 1"),
     ],
 )
-def test_torchrun_style_when_it_cannot_run_expect_one_line(tmp_path, arguments, variables, words):
+def test_torchrun_style_prints_a_one_line_error_for_bad_arguments(tmp_path, arguments, variables, words):
     env = {name: value for name, value in os.environ.items() if name not in ("RANK", "WORLD_SIZE")} | variables
     done = subprocess.run(
         [*TORCHRUN_STYLE, *arguments], cwd=tmp_path, env=env, capture_output=True, text=True, timeout=100

@@ -1,4 +1,4 @@
-"""A server's handle works in a forked child, whose end disturbs nothing (docs/targets.md)."""
+"""Server handles work in a forked child, and the child's exit does not affect the parent (docs/targets.md)."""
 
 import multiprocessing
 import subprocess
@@ -12,10 +12,10 @@ from tests.targets.process.running import exit_code
 
 @pytest.mark.parametrize("way", [forks.WAYS[0], *[pytest.param(way, marks=pytest.mark.slow) for way in forks.WAYS[1:]]])
 @pytest.mark.parametrize("program", forks.PROGRAMS, ids=lambda program: program.__name__)
-def test_after_fork(program, way, tmp_path_factory):
+def test_handles_work_after_a_fork(program, way, tmp_path_factory):
     folder = tmp_path_factory.mktemp("fork")
     process = multiprocessing.get_context("forkserver").Process(target=forks.run, args=(program, way, folder))
-    process.start()  # not as a daemon, which may have no children
+    process.start()  # The process is not a daemon, because daemons cannot have children.
     try:
         assert exit_code(process) == 0
     finally:
@@ -23,7 +23,8 @@ def test_after_fork(program, way, tmp_path_factory):
 
 
 @pytest.mark.slow
-def test_a_child_imports_nothing_to_attach_because_a_thread_of_its_parent_might_have_been_at_it():
+def test_forked_child_imports_no_gradquorum_module_to_attach():
+    """A thread of the parent might have been importing the same module during the fork."""
     program = """if True:
         import os, sys, gradquorum as gq
         with gq.Server() as server:

@@ -1,4 +1,4 @@
-"""Handles that are given to child processes, and those that a fork copies."""
+"""Handles that are passed to child processes, or copied by a fork."""
 
 import signal
 import subprocess
@@ -14,7 +14,7 @@ from tests.targets.process.running import exit_code, hear, start, start_connecte
 
 @pytest.mark.parametrize("method", ["spawn", "forkserver"])
 @pytest.mark.parametrize("here", ["of the server", "over the socket"])
-def test_handle_given_to_a_child_is_on_the_same_round(server, method, here):
+def test_handle_passed_to_a_child_refers_to_the_same_accumulator(server, method, here):
     target = server if here == "of the server" else server.address
     acc = gq.SparseConditionalAccumulator("float32", (5, 1), target=target)
     processes = [start(children.apply_once, acc, value, method=method) for value in (1.0, 3.0)]
@@ -23,7 +23,7 @@ def test_handle_given_to_a_child_is_on_the_same_round(server, method, here):
 
 
 @pytest.mark.parametrize("own_server", [False, True])
-def test_threads_of_a_child_keep_their_handles_and_server_after_its_target_has_returned(server, own_server):
+def test_child_threads_can_use_handles_after_the_target_function_returns(server, own_server):
     process, connection = start_connected(children.apply_in_a_late_thread, None if own_server else server.address)
     assert hear(connection) is True
     assert exit_code(process) == 0
@@ -55,11 +55,11 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
-def test_process_that_forked_while_a_thread_connected_has_gone_when_it_is_killed(tmp_path):
+def test_worker_death_is_detected_after_a_fork_during_connect(tmp_path):
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORK_WHILE_CONNECTING]
     with gq.Server(tmp_path / "server") as server:
         acc = server.accumulator("float32", (5, 1), "emb")
         with subprocess.Popen([*command, server.address], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
             assert process.stdout.readline() == b"applied\n"
             assert process.wait(TIMEOUT) == -signal.SIGKILL
-            wait_until(lambda: acc.num_workers == 0, "the worker to leave")  # its child lives
+            wait_until(lambda: acc.num_workers == 0, "the worker to leave")  # Its forked child is still alive.

@@ -1,4 +1,4 @@
-"""What a round of a server does in another way than one of this process."""
+"""How an accumulator on a server differs from a local one."""
 
 import os
 
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.linux
 
 
 @pytest.mark.parametrize(("asked", "cores", "expected"), [(None, 8, 4), (None, 3, 1), (None, 1, 1), (6, 8, 6)])
-def test_round_is_compacted_on_half_of_the_cores_unless_told(monkeypatch, asked, cores, expected):
+def test_compaction_uses_half_of_the_cores_by_default(monkeypatch, asked, cores, expected):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(cores)))
     made = {}
     original = ReferenceEngine.sparse_reducer

@@ -1,4 +1,4 @@
-"""A server that saves before each receipt: what it writes, and what comes back after a crash, a full disk or damage."""
+"""The journal of a server that saves before each receipt: its writes, and recovery from crashes and disk faults."""
 
 import errno
 import itertools
@@ -23,13 +23,13 @@ SYSTEM_CALLS = ("open", "write", "fsync", "ftruncate", "replace", "unlink")
 
 @pytest.fixture(autouse=True)
 def only_saves_for_replies(monkeypatch):
-    """Leave out the saves that a timer starts, and the waits for the disk."""
+    """Disable periodic saves and fsync."""
     monkeypatch.setattr(service, "_SAVE_REST_SECONDS", LATE)
     monkeypatch.setattr(os, "fsync", lambda descriptor: None)
 
 
 def content(acc):
-    """Return the steps, counts and marks of a round and the bits that it delivers, which empties it."""
+    """Drain an accumulator, and return its steps, counters, sequence numbers and exact results."""
     header = header_of(acc.state_dict())
     seen = [header.step, header.published_step, header.num_stale, header.accepted, header.marks, acc.num_deferred]
     while acc.num_undelivered or acc.num_accumulated():
@@ -85,11 +85,11 @@ def test_bytes_written_grow_with_the_bytes_submitted(folder, name):
         assert (folder / "emb.safetensors").read_bytes() == snapshot
         with after_a_crash_now(folder) as other:
             held, restored = (one._service.rounds.all()[0].round.held_bytes for one in (server, other))
-            assert restored <= (held if "dense" in name else max(held, 1 << 21))  # it is merged again
+            assert restored <= (held if "dense" in name else max(held, 1 << 21))  # The restored log is compacted again.
             assert content(gq.attach("emb", other)) == content(group)
 
 
-def test_journal_that_outgrows_its_round_is_emptied(folder, monkeypatch):
+def test_journal_is_truncated_when_it_outgrows_the_accumulator(folder, monkeypatch):
     monkeypatch.setattr(journal, "_SPARE_BYTES", 0)
     with serving(folder, every=0) as server:
         acc = gq.ConditionalAccumulator("float32", (64, 64), "emb", reduction_type="SUM", target=server.address)
@@ -102,7 +102,7 @@ def test_journal_that_outgrows_its_round_is_emptied(folder, monkeypatch):
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 20))])
 @pytest.mark.parametrize("name", samples.ROUNDS)
-def test_files_hold_identical_values_and_marks_after_every_reply(folder, name, seed):
+def test_files_match_the_live_state_after_every_reply(folder, name, seed):
     rng, sequences = random.Random(seed), itertools.count()
     with serving(folder, every=0) as server:
         acc = samples.make(name, shared_name="emb", target=server.address)
@@ -131,7 +131,7 @@ def test_files_hold_identical_values_and_marks_after_every_reply(folder, name, s
             assert content_of(stored, lambda: samples.make(name)) == content_of(live, lambda: samples.make(name))
 
 
-def test_worker_that_comes_back_with_a_retry_is_saved_as_live(folder):
+def test_worker_rejoining_with_a_duplicate_is_saved_as_live(folder):
     with serving(folder, every=0) as server:
         acc = gq.ConditionalAccumulator("float32", (64, 64), "emb", target=server.address)
         acc.apply_grad(ROWS, worker=0, sequence=0)
@@ -141,7 +141,7 @@ def test_worker_that_comes_back_with_a_retry_is_saved_as_live(folder):
 
 
 @pytest.mark.parametrize("num_unsaved", [1, 2, 3])
-def test_gradients_that_were_merged_before_they_were_saved_count_once(folder, num_unsaved):
+def test_gradients_merged_before_a_save_count_once(folder, num_unsaved):
     with serving(folder, every=0) as server:
         options = {"shared_name": "emb", "reduction_type": "SUM"}
         acc = gq.ConditionalAccumulator("float32", (1,), **options, target=server.address)
@@ -154,7 +154,7 @@ def test_gradients_that_were_merged_before_they_were_saved_count_once(folder, nu
 
 
 @pytest.mark.parametrize("kind", ["sparse", "dense"])
-def test_applies_at_the_same_time_are_all_in_the_files(folder, run_thread, kind):
+def test_concurrent_applies_are_all_saved(folder, run_thread, kind):
     def work(worker):
         with gq.attach("emb", server.address) as acc:
             for sequence in range(25):
@@ -170,7 +170,7 @@ def test_applies_at_the_same_time_are_all_in_the_files(folder, run_thread, kind)
 
 
 def steps(acc):
-    """Return calls that cover the first snapshot, records, and a new snapshot over a journal that has records."""
+    """Return calls that cover the first snapshot, journal records, and a new snapshot over a non-empty journal."""
     applies = [lambda i=i: acc.apply_grad([i], [[i + 0.1]], worker="a", sequence=i) for i in range(4)]
     return [*applies[:3], acc.discard, applies[3], acc.publish]
 
@@ -181,7 +181,7 @@ def states_after_steps():
 
 
 def intercept(patch, before):
-    """Call `before` ahead of each system call that changes files, and let each write be a short one."""
+    """Call `before` ahead of each system call that changes files, and force short writes."""
 
     def wrapped(name, real):
         def call(*arguments, **options):
@@ -194,7 +194,7 @@ def intercept(patch, before):
         patch.setattr(os, name, wrapped(name, getattr(os, name)))
 
 
-def test_crash_between_any_two_system_calls_leaves_the_state_before_or_after_the_call(folder, monkeypatch):
+def test_crash_between_any_two_syscalls_leaves_the_old_or_the_new_state(folder, monkeypatch):
     def keep():
         moments.append((done, {path.name: path.read_bytes() for path in folder.iterdir()}))
 
@@ -218,14 +218,14 @@ def test_crash_between_any_two_system_calls_leaves_the_state_before_or_after_the
         with serving(copy, every=0) as server:
             acc = sparse(server)
             assert content_of(acc.state_dict(), plain) in expected[done : done + 2]
-            for _ in range(2):  # and it goes on from there
+            for _ in range(2):  # The restored accumulator keeps working.
                 accept(acc, [9], [1.0])
             assert content_of(read_checkpoint(copy / "emb.safetensors"), plain) == content(acc)
 
 
 @pytest.mark.parametrize("num_failures", [1, 4])
 @pytest.mark.slow
-def test_disk_that_is_full_at_any_system_call_loses_nothing_that_had_its_reply(folder, monkeypatch, num_failures):
+def test_full_disk_at_any_syscall_loses_no_acknowledged_change(folder, monkeypatch, num_failures):
     def fail():
         if first <= next(calls) < first + num_failures:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -273,7 +273,7 @@ def test_files_are_synced_in_an_order_that_survives_a_power_cut(folder, monkeypa
         assert done == ["sync kept", *snapshot, "write", "sync journal", *snapshot, "ftruncate", "sync journal"]
 
 
-def test_folder_that_cannot_be_synced_fails_no_call(folder, monkeypatch):
+def test_calls_succeed_if_the_folder_does_not_support_fsync(folder, monkeypatch):
     def fsync(descriptor):
         if stat.S_ISDIR(os.fstat(descriptor).st_mode):
             raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
@@ -289,7 +289,7 @@ def test_folder_that_cannot_be_synced_fails_no_call(folder, monkeypatch):
 
 @pytest.fixture
 def crashed(folder):
-    """The folder of a server that was killed after a snapshot and two records, and where those begin and end."""
+    """Return a crashed server's folder, with a snapshot and two journal records, and the records' boundaries."""
     ends = []
     with serving(folder, every=0) as server:
         acc = sparse(server)
@@ -300,12 +300,12 @@ def crashed(folder):
 
 
 def replace(path, stored):
-    path.unlink()  # truncating a file makes some file systems wait for the disk
+    path.unlink()  # Truncating a file makes some file systems wait for the disk.
     path.write_bytes(stored)
 
 
 @pytest.mark.parametrize("stride", [11, pytest.param(1, marks=pytest.mark.slow)])
-def test_last_record_that_is_truncated_anywhere_is_dropped(crashed, caplog, stride):
+def test_truncated_last_record_is_dropped(crashed, caplog, stride):
     folder, ends = crashed
     whole = (folder / "emb.journal").read_bytes()
     for length in [*range(0, len(whole), stride), ends[1], len(whole) - 1]:
@@ -322,7 +322,7 @@ def test_last_record_that_is_truncated_anywhere_is_dropped(crashed, caplog, stri
 
 @pytest.mark.parametrize("stride", [29, pytest.param(1, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("name", ["emb.safetensors", "emb.journal"])
-def test_any_flipped_bit_is_rejected_as_damage(crashed, name, stride):
+def test_any_flipped_bit_is_detected(crashed, name, stride):
     folder, _ = crashed
     whole = (folder / name).read_bytes()
     for bit in range(0, 8 * len(whole), stride):
@@ -372,7 +372,7 @@ def test_journal_of_another_snapshot_is_rejected(crashed, whose):
         read_checkpoint(copy / "emb.safetensors")
 
 
-def test_journal_whose_snapshot_is_gone_is_not_part_of_the_next_round(crashed):
+def test_orphaned_journal_is_ignored_by_a_new_accumulator(crashed):
     folder, _ = crashed
     (folder / "emb.safetensors").unlink()
     with serving(folder, every=0) as server:
@@ -383,7 +383,7 @@ def test_journal_whose_snapshot_is_gone_is_not_part_of_the_next_round(crashed):
 
 @pytest.mark.parametrize("name", ["emb.safetensors", "emb.journal"])
 @pytest.mark.parametrize("harm", [os.unlink, lambda path: os.truncate(path, 5)], ids=["removed", "truncated"])
-def test_file_that_is_harmed_under_a_running_server_is_written_again(folder, name, harm):
+def test_file_removed_or_truncated_under_a_running_server_is_rewritten(folder, name, harm):
     with serving(folder, every=0) as server:
         acc = sparse(server)
         for i in range(3):
@@ -401,7 +401,7 @@ def test_load_of_a_snapshot_includes_its_journal(crashed):
 
 
 @pytest.mark.parametrize("every", [0, LATE])
-def test_closed_server_leaves_each_round_in_one_file(crashed, every):
+def test_closed_server_leaves_one_file_per_accumulator(crashed, every):
     folder, _ = crashed
     with serving(folder, every):
         pass
@@ -410,7 +410,7 @@ def test_closed_server_leaves_each_round_in_one_file(crashed, every):
         assert_rows(sparse(server).take_grad(3), [0, 1, 2], [2.0] * 3)
 
 
-def test_server_closes_without_loss_although_there_is_no_room_for_a_last_snapshot(crashed, monkeypatch, caplog):
+def test_close_loses_nothing_if_the_disk_is_too_full_for_a_final_snapshot(crashed, monkeypatch, caplog):
     def fail(*arguments, **options):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 

@@ -1,4 +1,4 @@
-"""Shared memory: sealed, counted, and gone with its last user; blocks that are never written to while they are read."""
+"""Shared memory is sealed, counted, and freed with its last user. A block is never reused while it is being read."""
 
 import fcntl
 import gc
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.linux
 
 @pytest.fixture(params=["as it is", "as conda's"])
 def python(request, monkeypatch):
-    """Takes away what a Python lacks that was built for an old C library."""
+    """Optionally remove the memfd API, which Python lacks if it was built against an old C library."""
     if request.param == "as conda's":
         for module in (os, fcntl):
             for name in dir(module):
@@ -44,10 +44,10 @@ def test_sealed_memory_neither_shrinks_nor_grows(descriptor, size):
     assert os.fstat(descriptor).st_size == 8192
 
 
-def test_memory_is_not_inherited_and_none_is_made_without_a_free_descriptor(descriptor):
+def test_memory_is_not_inheritable_and_allocation_needs_a_free_descriptor(descriptor):
     assert not os.get_inheritable(descriptor)
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))  # those that are open stay so
+    resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))  # Open descriptors stay open.
     try:
         with pytest.raises(gq.ResourceExhaustedError, match="Too many open files"):
             make_memory(8192)
@@ -55,7 +55,7 @@ def test_memory_is_not_inherited_and_none_is_made_without_a_free_descriptor(desc
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
-def test_shared_mappings_see_each_other_and_a_private_one_does_not_write_through(descriptor):
+def test_shared_mappings_see_writes_and_a_private_mapping_is_copy_on_write(descriptor):
     one, two, private = map_shared(descriptor, 8192), map_shared(descriptor, 8192), map_private(descriptor, 8192)
     one[0] = 7
     assert (two[0], private[0]) == (7, 7)
@@ -64,7 +64,7 @@ def test_shared_mappings_see_each_other_and_a_private_one_does_not_write_through
 
 
 @pytest.mark.parametrize("num_bytes", [1 << 50, 1 << 62, 1 << 70])
-def test_memory_that_is_not_there_is_rejected(num_bytes):
+def test_huge_allocation_raises_resource_exhausted_error(num_bytes):
     with pytest.raises(gq.ResourceExhaustedError) as caught:
         make_memory(num_bytes)
     assert caught.value.needed_bytes == num_bytes
@@ -82,7 +82,7 @@ def test_memory_is_counted_while_it_is_mapped():
 
 
 @pytest.mark.parametrize("most", [5, 1 << 30], ids=["in pieces", "at once"])
-def test_arrays_lie_in_a_file_as_they_do_in_memory(most, monkeypatch):
+def test_arrays_have_the_same_layout_in_a_file_and_in_memory(most, monkeypatch):
     pwrite = os.pwrite
     monkeypatch.setattr(os, "pwrite", lambda descriptor, data, at: pwrite(descriptor, data[:most], at))
     table = np.arange(60).reshape(6, 10)
@@ -93,7 +93,7 @@ def test_arrays_lie_in_a_file_as_they_do_in_memory(most, monkeypatch):
         assert file.read() == expected
 
 
-def test_failed_writing_leaves_no_descriptor(monkeypatch):
+def test_failed_write_leaks_no_descriptor(monkeypatch):
     def fail(*args):
         raise OSError("no room")
 
@@ -104,7 +104,7 @@ def test_failed_writing_leaves_no_descriptor(monkeypatch):
     assert [path for path in descriptors() if "memfd" in path] == before
 
 
-def test_failed_mapping_leaves_no_descriptor(monkeypatch):
+def test_failed_mmap_leaks_no_descriptor(monkeypatch):
     def fail(*args, **options):
         raise OSError("no address space")
 
@@ -115,13 +115,13 @@ def test_failed_mapping_leaves_no_descriptor(monkeypatch):
     assert [path for path in descriptors() if "memfd" in path] == before
 
 
-def test_small_block_is_free_with_the_answer_and_never_in_use():
+def test_small_block_is_freed_with_the_reply_and_never_borrowed():
     blocks = BufferPool()
     number = blocks.add(mmap.mmap(-1, LEND_FROM_BYTES - 1))
     memory = blocks.read(number)
     assert (blocks.num_in_use, blocks.lent_bytes) == (0, 0)
-    blocks.mark_lent(number, 96)  # cannot be
-    blocks.reclaim()  # in another thread: the client has not been told that it is free, and it is read
+    blocks.mark_lent(number, 96)  # This is a no-op, because small blocks are always copied.
+    blocks.reclaim()  # Another thread may call this while the block is still being read.
     assert (blocks.num_in_use, blocks.lent_bytes, blocks.reclaimed()) == (0, 0, ())
     assert (blocks.freed(), blocks.freed()) == ((number,), ())
     assert np.shares_memory(blocks.read(number), memory)
@@ -133,7 +133,7 @@ def test_small_block_is_free_with_the_answer_and_never_in_use():
             call(number)
 
 
-def test_small_block_that_was_dropped_is_no_more():
+def test_dropped_small_block_cannot_be_read():
     blocks = BufferPool()
     number = blocks.add(mmap.mmap(-1, 4096))
     blocks.drop([number, 99])
@@ -146,17 +146,17 @@ def test_block_is_free_once_nothing_reads_it():
     number = blocks.add(mmap.mmap(-1, LEND_FROM_BYTES))
     view = blocks.read(number)[64:128].view(np.float32).reshape(4, 4)
     gc.collect()
-    assert (blocks.freed(), blocks.num_in_use, blocks.lent_bytes) == ((), 1, 0)  # it may yet be copied
+    assert (blocks.freed(), blocks.num_in_use, blocks.lent_bytes) == ((), 1, 0)  # The block may still be copied.
     blocks.mark_lent(number, 96)
     assert blocks.lent_bytes == 96
     del view
-    blocks.mark_lent(number, 96)  # too late
+    blocks.mark_lent(number, 96)  # This is a no-op, because the reader is gone.
     assert (blocks.num_in_use, blocks.lent_bytes) == (0, 0)
     assert blocks.freed() == (number,)
     assert blocks.freed() == ()
 
 
-def test_four_blocks_are_borrowed_at_first_and_one_more_for_each_sixteen_copies_up_to_eight():
+def test_borrow_limit_grows_from_four_to_eight_blocks_by_one_per_16_copies():
     blocks, lent, num_copied, copied_before = BufferPool(), [], 0, []
     for _ in range(200):
         memory = blocks.read(blocks.add(mmap.mmap(-1, LEND_FROM_BYTES)))
@@ -167,13 +167,13 @@ def test_four_blocks_are_borrowed_at_first_and_one_more_for_each_sixteen_copies_
             num_copied += 1
         del memory
     assert copied_before == [0, 0, 0, 0, 16, 32, 48, 64]
-    lent.clear()  # as by a take: the next round has all eight at once
+    lent.clear()  # Simulate a take. The next round may borrow all eight blocks at once.
     for _ in range(8):
         lent.append(blocks.read(blocks.add(mmap.mmap(-1, LEND_FROM_BYTES))))
         assert blocks.admit_loan()
 
 
-def test_block_in_use_can_be_neither_submitted_again_nor_taken_back():
+def test_block_in_use_cannot_be_resubmitted_or_taken_back():
     blocks = BufferPool()
     number = blocks.add(mmap.mmap(-1, LEND_FROM_BYTES))
     memory = blocks.read(number)
@@ -188,17 +188,17 @@ def test_block_in_use_can_be_neither_submitted_again_nor_taken_back():
         blocks.read(number)
 
 
-def test_reclaimed_block_is_no_more_and_its_pages_are_gone():
+def test_reclaim_removes_a_block_and_frees_its_pages():
     blocks = BufferPool()
     descriptor = make_memory(LEND_FROM_BYTES)
     clients = map_shared(descriptor, LEND_FROM_BYTES)
     clients[0] = 7
     number, kept = blocks.add(map_shared(descriptor, LEND_FROM_BYTES)), blocks.add(mmap.mmap(-1, LEND_FROM_BYTES))
     reading = blocks.read(kept)
-    del reading  # freed as well, and the client is told so: it may be writing there
+    del reading  # The client is told that this block is free, so it may be writing to it.
     assert blocks.freed() == (kept,)
     memory = blocks.read(number)
-    blocks.reclaim()  # not while it is read
+    blocks.reclaim()  # This skips the block, which is being read.
     assert memory[0] == 7
     del memory
     blocks.reclaim()
@@ -210,7 +210,7 @@ def test_reclaimed_block_is_no_more_and_its_pages_are_gone():
 
 
 @pytest.mark.parametrize("num_bytes", [4096, LEND_FROM_BYTES])
-def test_recalled_block_is_no_more_unless_it_was_asked_for_or_is_read(num_bytes):
+def test_recall_removes_a_block_unless_it_is_requested_or_being_read(num_bytes):
     blocks = BufferPool()
     asked_for, read, free = (blocks.add(mmap.mmap(-1, num_bytes)) for _ in range(3))
     memory = blocks.read(free)
@@ -222,7 +222,7 @@ def test_recalled_block_is_no_more_unless_it_was_asked_for_or_is_read(num_bytes)
     assert (blocks.read(free), blocks.take_back(free)) == (None, None)
     assert blocks.reclaimed() == (free,)
     for call in (blocks.read, blocks.take_back):
-        with pytest.raises(ValueError):  # the client has heard that it is no more
+        with pytest.raises(ValueError):  # The client has been told that the block is gone.
             call(free)
     assert blocks.read(asked_for) is not None
     assert not blocks.is_awaited

@@ -1,4 +1,4 @@
-"""What travels between client and server: everything arrives as it was, and nothing else is let in."""
+"""Serialization between client and server: valid messages round-trip, and invalid ones are rejected."""
 
 import os
 
@@ -31,14 +31,14 @@ def travelled(message, decoder):
 
 
 @pytest.mark.parametrize("worker", [0, -1, 2**63, -(10**30), "", "7", "name", "\ud800", "ж"])
-def test_worker_arrives_as_it_was(worker):
+def test_worker_name_round_trips(worker):
     found = from_worker(to_worker(worker))
     assert found == worker
     assert type(found) is type(worker)
 
 
 @pytest.mark.parametrize("worker", [b"", b"x1", b"i", b"izz", b"s\xff"])
-def test_what_is_no_worker_is_rejected(worker):
+def test_malformed_worker_name_is_rejected(worker):
     with pytest.raises(ValueError):
         from_worker(worker)
 
@@ -56,13 +56,13 @@ ERRORS = [
 
 
 @pytest.mark.parametrize("error", ERRORS, ids=lambda error: type(error).__name__)
-def test_error_arrives_as_it_was(error):
+def test_error_round_trips(error):
     found = to_error(travelled(to_failure(error), FROM_SERVER))
     assert type(found) is type(error)
     assert (str(found), found.__dict__) == (str(error), error.__dict__)
 
 
-def test_foreign_errors_arrive_as_one_of_ours():
+def test_builtin_errors_are_converted_to_gradquorum_errors():
     assert type(to_error(to_failure(MemoryError("x")))) is gq.ResourceExhaustedError
     found = to_error(to_failure(KeyError("x")))
     assert type(found) is gq.GradQuorumError
@@ -73,7 +73,7 @@ POLICIES = ["strict", gq.Window(3), gq.Weighted("exponential", decay=0.1, max_la
 
 
 @pytest.mark.parametrize("staleness", POLICIES, ids=repr)
-def test_spec_arrives_as_it_was(staleness):
+def test_spec_round_trips(staleness):
     members = {"a": gq.SparseSpec("bfloat16", (None, 3), "SUM"), "b": gq.DenseSpec("float16", (2,), "MEAN_BY_WEIGHT")}
     options = Options(
         accumulate_dtype="float32", expected_workers=2, max_per_worker=3, on_nonfinite="skip", staleness=staleness
@@ -100,7 +100,7 @@ def test_spec_arrives_as_it_was(staleness):
         lambda: m.Spec(b"x", (m.MemberSpec(b"", True, b"float32", (), b"MEAN"),), {}, ()),
     ],
 )
-def test_spec_that_cannot_be_is_rejected(spec):
+def test_invalid_spec_is_rejected(spec):
     with pytest.raises(gq.InvalidArgumentError):
         from_spec(spec())
 
@@ -119,7 +119,7 @@ def test_spec_that_cannot_be_is_rejected(spec):
         msgspec.msgpack.encode([38, 1]),
     ],
 )
-def test_what_is_no_request_is_rejected(raw):
+def test_malformed_request_is_rejected(raw):
     with pytest.raises(msgspec.MsgspecError):
         FROM_CLIENT.decode(raw)
 
@@ -132,7 +132,7 @@ def gradient():
     return (sparse, dense), checked, [ids, values, whole]
 
 
-def test_arrays_of_a_gradient_lie_where_the_other_side_looks():
+def test_gradient_arrays_round_trip_and_are_aligned():
     specs, checked, expected = gradient()
     parts, arrays, num_bytes = gradient_parts(checked)
     memory = np.zeros(num_bytes, np.uint8)
@@ -162,13 +162,13 @@ def test_parts_that_do_not_fit_their_memory_are_rejected(change):
 
 
 def packed(state):
-    """Return the memory in which a state travels, and the bytes of its table."""
+    """Return the buffer of a serialized state, and the size of its table in bytes."""
     reply, descriptor = pack(state)
     with os.fdopen(descriptor, "rb") as file:
         return np.frombuffer(file.read(reply.num_bytes), np.uint8).copy(), reply.table_bytes
 
 
-def test_state_arrives_as_it_was():
+def test_state_round_trips():
     state = {
         "header": np.arange(5, dtype=np.uint8),
         "log.0.0.rows": np.arange(12, dtype=np.float16).reshape(3, 4)[:, ::2],
@@ -196,14 +196,14 @@ TABLES = {
 
 
 @pytest.mark.parametrize("table", TABLES.values(), ids=TABLES)
-def test_memory_that_holds_no_state_is_rejected(table):
+def test_malformed_state_table_is_rejected(table):
     memory = np.zeros(1024, np.uint8)
     memory[: len(table)] = np.frombuffer(table, np.uint8)
     with pytest.raises(ValueError):
         unpack(memory, len(table))
 
 
-def test_table_that_is_longer_than_its_memory_is_rejected():
+def test_truncated_state_is_rejected():
     memory, table_bytes = packed({"a": np.zeros(3)})
     with pytest.raises(ValueError):
         unpack(memory[: table_bytes - 1], table_bytes)

@@ -1,4 +1,4 @@
-"""The rounds of a server as Prometheus metrics."""
+"""Prometheus metrics for a server's accumulators."""
 
 import contextlib
 import re
@@ -34,7 +34,7 @@ def server(tmp_path):
 
 
 def values_of(registry, name):
-    """Return all values of a round, by metric."""
+    """Return an accumulator's values by metric name."""
     return {
         sample.name.removeprefix("gradquorum_"): sample.value
         for metric in registry.collect()
@@ -44,7 +44,7 @@ def values_of(registry, name):
 
 
 @pytest.mark.filterwarnings("ignore::gradquorum.StaleGradientWarning")
-def test_metrics_are_those_of_each_round(server, registry):
+def test_metrics_are_reported_per_accumulator(server, registry):
     acc = gq.SparseConditionalAccumulator("float32", (5, 1), "emb", target=server.address)
     other = gq.SparseConditionalAccumulator("float32", (5, 1), "other", target=server.address)
     other.set_global_step(9)
@@ -63,7 +63,7 @@ def test_metrics_are_those_of_each_round(server, registry):
     seen = values_of(registry, "emb")
     assert 0 < seen.pop("held_bytes") < 10_000
     assert all(0 < seen.pop(f"{phase}_seconds_total") < TIMEOUT for phase in ("wait", "merge"))
-    assert seen.pop("update_seconds_total") == 0  # no step was published right after its take
+    assert seen.pop("update_seconds_total") == 0  # No step was published right after its take.
     assert seen == {
         "step": 2,
         "published_step": 1,
@@ -106,7 +106,7 @@ def test_metrics_count_by_worker_with_a_cap_on_the_labels(server):
         ServerCollector(server.address, max_workers=0)
 
 
-def test_metrics_show_a_failed_save_and_a_round_that_was_not_restored(tmp_path):
+def test_metrics_report_failed_saves_and_failed_restores(tmp_path):
     from gradquorum.metrics import ServerCollector
 
     def saves():
@@ -132,13 +132,13 @@ def test_metrics_show_a_failed_save_and_a_round_that_was_not_restored(tmp_path):
         assert saves() == [0, 1]
 
 
-def test_metrics_say_whether_the_server_answers(server, registry):
+def test_up_metric_reports_whether_the_server_responds(server, registry):
     assert registry.get_sample_value("gradquorum_up") == 1
     server.close()
     assert registry.get_sample_value("gradquorum_up") == 0
 
 
-def test_metrics_leave_out_unnamed_rounds_and_can_be_written_whatever_the_name(server, registry):
+def test_metrics_omit_unnamed_accumulators_and_escape_names(server, registry):
     unnamed = gq.SparseConditionalAccumulator("float32", target=server.address)
     named = gq.SparseConditionalAccumulator("float32", shared_name='\udcff"\n', target=server.address)
     text = prometheus_client.generate_latest(registry).decode()
@@ -152,7 +152,7 @@ def serve(address, *options):
 
 
 @pytest.mark.slow
-def test_serve_tells_its_metrics_over_http(tmp_path):
+def test_serve_exposes_metrics_over_http(tmp_path):
     key = tmp_path / "key"
     key.write_bytes(b"a key of the user's own")
     with serve(tmp_path / "server", "--metrics", "0", "--authkey-file", str(key)) as process:
@@ -180,14 +180,14 @@ def test_serve_tells_its_metrics_over_http(tmp_path):
 
 @pytest.mark.parametrize("where", ["http", "70000", "localhost:", "-1", "²"])
 @pytest.mark.slow
-def test_serve_rejects_what_is_no_port(tmp_path, where):
+def test_serve_rejects_an_invalid_metrics_port(tmp_path, where):
     with serve(tmp_path / "server", f"--metrics={where}") as process:
         assert process.wait(TIMEOUT) == 2
         assert "expected [HOST:]PORT" in process.stderr.read()
 
 
 @pytest.mark.slow
-def test_serve_says_when_it_cannot_listen_for_metrics(tmp_path):
+def test_serve_fails_if_it_cannot_bind_the_metrics_address(tmp_path):
     with serve(tmp_path / "server", "--metrics", "203.0.113.1:9100") as process:
         assert process.wait(TIMEOUT) == 1
         assert "--metrics: cannot listen at 203.0.113.1, port 9100" in process.stderr.read()
@@ -195,7 +195,7 @@ def test_serve_says_when_it_cannot_listen_for_metrics(tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore::gradquorum.StaleGradientWarning")
-def test_total_of_stale_gradients_stays_when_a_state_is_loaded(server, registry):
+def test_stale_gradient_counter_survives_load_state_dict(server, registry):
     acc = gq.SparseConditionalAccumulator("float32", (5, 1), "emb", target=server.address)
     state = acc.state_dict()
     acc.set_global_step(2)
@@ -205,7 +205,7 @@ def test_total_of_stale_gradients_stays_when_a_state_is_loaded(server, registry)
     assert values_of(registry, "emb")["stale_gradients_total"] == 4
 
 
-def test_metrics_can_be_asked_for_by_name(registry):
+def test_metrics_can_be_filtered_by_name(registry):
     some = registry.restricted_registry(["gradquorum_up"])
     assert [metric.name for metric in some.collect()] == ["gradquorum_up"]
 
@@ -226,7 +226,7 @@ def _is_ended(connection):
 
 @pytest.mark.parametrize("client", [None, _write_slowly], ids=["silent", "slow"])
 @pytest.mark.slow
-def test_idle_connections_to_the_metrics_take_little_and_are_closed(server, monkeypatch, client):
+def test_idle_metrics_connections_are_limited_and_time_out(server, monkeypatch, client):
     from gradquorum.cli import metrics_port
 
     monkeypatch.setattr(metrics_port, "_MAX_SECONDS", 1.0)
@@ -238,7 +238,7 @@ def test_idle_connections_to_the_metrics_take_little_and_are_closed(server, monk
         for each in idle if client else []:
             threading.Thread(target=client, args=[each], daemon=True).start()
         one_more = stack.enter_context(socket.create_connection(where, TIMEOUT))
-        assert _is_ended(one_more)  # at once: no thread for it
-        assert all(_is_ended(each) for each in idle)  # in a second
+        assert _is_ended(one_more)  # It is closed at once, without a thread.
+        assert all(_is_ended(each) for each in idle)  # They time out after one second.
     with urllib.request.urlopen(url, timeout=TIMEOUT) as answer:
         assert b"gradquorum_up 1.0" in answer.read()

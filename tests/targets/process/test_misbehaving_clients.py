@@ -1,4 +1,4 @@
-"""Clients that send nonsense, too much, too little, or nothing. Nothing is ever unpickled."""
+"""Clients that send malformed, oversized or truncated messages, or none. The server never unpickles anything."""
 
 import contextlib
 import itertools
@@ -26,12 +26,12 @@ from tests.targets.process.running import exit_code, hear, start_connected
 MIB = 1 << 20
 MOST_GROWTH = 16 * MIB
 if "ASAN_OPTIONS" in os.environ:
-    MOST_GROWTH *= 2  # AddressSanitizer keeps what was freed for a while, to find who still uses it
+    MOST_GROWTH *= 2  # AddressSanitizer quarantines freed memory to detect use after free.
 
 
 @pytest.fixture
 def host(tmp_path):
-    """A server in a process of its own: its number and its address."""
+    """Start a server in a separate process, and yield its PID and address."""
     address = str(tmp_path / "server")
     process, connection = start_connected(children.host, address)
     assert hear(connection) == "ready"
@@ -41,7 +41,7 @@ def host(tmp_path):
 
 
 def numbers(pid):
-    """Descriptors, threads, and bytes of memory of a process."""
+    """Return a process's descriptor count, thread count and resident bytes."""
     status = Path(f"/proc/{pid}/status").read_text()
     threads, memory = (int(re.search(rf"{field}:\s+(\d+)", status)[1]) for field in ("Threads", "VmRSS"))
     return len(os.listdir(f"/proc/{pid}/fd")), threads, memory * 1024
@@ -49,7 +49,7 @@ def numbers(pid):
 
 def connect(address):
     sock = socket.socket(socket.AF_UNIX)
-    sock.connect(address)  # waits for its turn, as it would not with a timeout
+    sock.connect(address)  # This waits if the backlog is full, which it would not do with a timeout.
     sock.settimeout(TIMEOUT)
     return sock
 
@@ -59,9 +59,9 @@ def frame(message):
 
 
 def authenticate(sock, address):
-    """Show the key, and say hello."""
+    """Authenticate with the server's key, and send `Hello`."""
     key = Path(address + ".key").read_bytes()
-    sock.setblocking(True)  # with a timeout it would not block, and the steps below fail before the server answers
+    sock.setblocking(True)  # A timeout makes the descriptor non-blocking, which would break the handshake.
     with Connection(os.dup(sock.fileno())) as connection:
         answer_challenge(connection, key)
         deliver_challenge(connection, key)
@@ -69,7 +69,7 @@ def authenticate(sock, address):
         connection.recv_bytes()
 
 
-# Attacks. The server may close the connection as soon as it does not understand.
+# Attacks. The server may close the connection at the first invalid byte.
 
 
 def says_nonsense(rng, sock):
@@ -108,7 +108,7 @@ def knows_the_key_and_is_too_long(rng, sock):
 
 
 def knows_the_key_and_sends_odd_messages(rng, sock):
-    """Send messages of the right form, or nearly, in an order and with numbers that make no sense."""
+    """Send well-formed or nearly well-formed messages, in a random order and with random values."""
 
     def anything(depth=0):
         kind = rng.randrange(8 if depth < 3 else 6)
@@ -138,7 +138,7 @@ ATTACKS = [
 
 
 class Bystander:
-    """A client that does its work meanwhile."""
+    """A well-behaved client that works during the attacks."""
 
     def __init__(self, address):
         self.acc = gq.SparseConditionalAccumulator("float32", (None, 4), target=address)
@@ -151,7 +151,7 @@ class Bystander:
 
 
 def attack(host, number, seed):
-    """Attack that often, and check that others are served meanwhile and that the server does not grow."""
+    """Run `number` attacks, and check that the server keeps serving other clients and leaks nothing."""
     pid, address = host
     rng = random.Random(seed)
     bystander = Bystander(address)
@@ -159,12 +159,12 @@ def attack(host, number, seed):
 
     def one():
         open_ones.append(connect(address))
-        with contextlib.suppress(OSError, EOFError):  # it was closed under us
+        with contextlib.suppress(OSError, EOFError):  # The server may close the connection.
             rng.choice(ATTACKS)(rng, open_ones[-1])
         if len(open_ones) > 64:
             open_ones.pop(rng.randrange(64)).close()
 
-    for _ in range(min(number // 4, 500)):  # until the server has grown to what such clients make of it
+    for _ in range(min(number // 4, 500)):  # Warm up until the server's memory use is steady.
         one()
     bystander.work(500)
     while open_ones:
@@ -183,17 +183,17 @@ def attack(host, number, seed):
 
 
 @pytest.mark.slow
-def test_nonsense_harms_neither_the_server_nor_others(host):
+def test_malformed_input_harms_neither_the_server_nor_other_clients(host):
     attack(host, 400, seed=1)
 
 
 @pytest.mark.soak_only
-def test_nonsense_10_000_times_harms_neither_the_server_nor_others(host):
+def test_10_000_malformed_inputs_harm_neither_the_server_nor_other_clients(host):
     attack(host, 10_000, seed=2)
 
 
 @pytest.mark.slow
-def test_silent_clients_stop_nobody_and_are_dropped(host):
+def test_silent_clients_block_nobody_and_are_disconnected(host):
     pid, address = host
     bystander = Bystander(address)
     bystander.work(10)
@@ -202,11 +202,11 @@ def test_silent_clients_stop_nobody_and_are_dropped(host):
     Bystander(address).work(1000)
     bystander.work(10)
     for sock in silent:
-        assert sock.recv(1) != b""  # the challenge
-        while sock.recv(4096):  # the end, at the latest TIMEOUT s after
+        assert sock.recv(1) != b""  # The server sends its challenge.
+        while sock.recv(4096):  # The server disconnects within TIMEOUT seconds.
             pass
         sock.close()
-    wait_until(lambda: numbers(pid)[1] <= before[1] + 1, "the threads of before")  # one more client than before
+    wait_until(lambda: numbers(pid)[1] <= before[1] + 1, "the threads of before")  # There is one new client.
 
 
 SIZES = [0, 1, 2, 2**31, 2**60, 2**63 - 1]
@@ -216,12 +216,12 @@ SHAPES = [None, (), (1,) * 63, (1,) * 64, *itertools.product(SIZES), *itertools.
 @pytest.mark.parametrize("shape", [None, (None, 2)], ids=["any shape", "declared"])
 @pytest.mark.parametrize("kind", [gq.SparseConditionalAccumulator, gq.ConditionalAccumulator])
 @pytest.mark.slow
-def test_whatever_sizes_a_client_claims_the_round_can_be_taken(server, name, kind, shape):
+def test_take_succeeds_whatever_sizes_a_client_claims(server, name, kind, shape):
     acc = kind("float32", shape, name, target=server.address)
     num_taken = 0
     for num_rows, claimed in itertools.product([None, 0, 1, 2**61], SHAPES):
         requests = [messages.Open(name.encode(), None, create=False)]
-        for first in range(3):  # three ids: what one gradient may be, a merged round may not
+        for first in range(3):  # Use three ids, because a size may be valid for one gradient but not for their merge.
             inline, parts = np.arange(first, 32).tobytes(), (messages.Part(num_rows, claimed),)
             requests.append(messages.Apply(0, None, inline, parts, None, None, None, 1.0, None))
         with connect(server.address) as sock, contextlib.suppress(ConnectionResetError):
@@ -238,13 +238,13 @@ def test_whatever_sizes_a_client_claims_the_round_can_be_taken(server, name, kin
 
 
 @pytest.mark.slow
-def test_client_that_does_not_read_holds_up_no_close(tmp_path, monkeypatch):
+def test_client_that_never_reads_does_not_block_close(tmp_path, monkeypatch):
     monkeypatch.setattr("gradquorum.targets.process.server.service._CLOSE_SECONDS", 0.1)
     with gq.Server(tmp_path / "server") as server, connect(server.address) as sock:
         take = gq.SparseConditionalAccumulator("float32", target=server.address).submit_take(1)
         authenticate(sock, server.address)
         sock.settimeout(0.5)
-        with contextlib.suppress(TimeoutError):  # the server cannot send, and so reads no more
+        with contextlib.suppress(TimeoutError):  # The server cannot send, so it stops reading.
             while True:
                 sock.sendall(frame(encode(messages.GetOverviews())) * 1000)
         began = time.monotonic()
@@ -253,7 +253,7 @@ def test_client_that_does_not_read_holds_up_no_close(tmp_path, monkeypatch):
         assert isinstance(take.exception(TIMEOUT), gq.CancelledError)
 
 
-def test_messages_that_come_in_one_piece_are_answered_one_by_one(server):
+def test_pipelined_requests_are_answered_in_order(server):
     acc = server.accumulator("float32", (None, 1), "emb")
     take = messages.Take(0, 1, 1, None, exact=False, announce=True)
     requests = [
@@ -274,7 +274,7 @@ def test_messages_that_come_in_one_piece_are_answered_one_by_one(server):
     assert acc.num_accumulated() == 0
 
 
-def test_second_take_before_the_first_is_acknowledged_breaks_the_connection_and_loses_nothing(server):
+def test_second_take_without_an_acknowledgment_disconnects_and_loses_nothing(server):
     acc = server.accumulator("float32", (None, 1), "emb")
     acc.apply_grad([0], [[1.0]])
     requests = [messages.Open(b"emb", None, create=False)]
@@ -291,7 +291,7 @@ def test_second_take_before_the_first_is_acknowledged_breaks_the_connection_and_
     assert acc.take_grad(1, timeout=TIMEOUT).num_gradients == 1
 
 
-def test_client_with_another_key_is_rejected_and_told_so(host, tmp_path):
+def test_client_with_a_wrong_key_is_rejected(host, tmp_path):
     _, address = host
     with pytest.raises(gq.UnavailableError, match="key"):
         gq.connect(address, b"wrong")
@@ -299,8 +299,8 @@ def test_client_with_another_key_is_rejected_and_told_so(host, tmp_path):
     gq.connect("local")
 
 
-def test_memory_that_a_client_rewrites_harms_only_its_own_gradient(server, monkeypatch):
-    """The block is written to after it was committed: ids and values were the client's to choose, and are checked."""
+def test_client_overwriting_its_block_corrupts_only_its_own_gradient(server, monkeypatch):
+    """The client overwrites the block after the commit. The ids stay valid, and other gradients stay intact."""
     from gradquorum.targets.process.client.session import Client
 
     honest = gq.SparseConditionalAccumulator("float32", (2000, 4), "h6", target=server.address, compact=False)
@@ -329,8 +329,8 @@ def test_memory_that_a_client_rewrites_harms_only_its_own_gradient(server, monke
 # Nothing is ever unpickled
 
 
-def test_unpickling_is_never_called_while_clients_talk(server, monkeypatch):
-    """Not by what we call, either; `tests/api/test_no_unpickling.py` searches what we wrote."""
+def test_server_and_client_never_unpickle(server, monkeypatch):
+    """This also covers our dependencies. `tests/api/test_no_unpickling.py` scans only our own source."""
     import pickle
     from multiprocessing import connection
 

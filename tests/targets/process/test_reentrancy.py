@@ -1,4 +1,4 @@
-"""Server and client in one process: a finalizer that interrupts the server must not wait for it."""
+"""With server and client in one process, a finalizer that interrupts the server must not wait for the server."""
 
 import logging
 import threading
@@ -25,7 +25,7 @@ def acc(server):
 
 
 def in_its_thread(monkeypatch, acc, call):
-    """Let the server's thread of a connection make a call under a lock, as a finalizer may; return what comes of it."""
+    """Run `call` on a server thread under a lock, as a finalizer might, and return its result or error."""
     outcome = []
     answer = handlers.HANDLERS[Control]
 
@@ -44,14 +44,14 @@ def in_its_thread(monkeypatch, acc, call):
 
 
 def in_another_thread(call):
-    """Make a call in a thread of its own, and return whether it ends."""
+    """Run `call` in a new thread, and return whether it finishes in time."""
     thread = threading.Thread(target=call, daemon=True)
     thread.start()
     thread.join(TIMEOUT)
     return not thread.is_alive()
 
 
-def test_call_by_a_thread_of_the_server_is_rejected(acc, monkeypatch):
+def test_call_from_a_server_thread_raises(acc, monkeypatch):
     for call in (acc.num_accumulated, lambda: acc.apply_grad([0], [[1.0]]), lambda: acc.take_grad(1)):
         error = in_its_thread(monkeypatch, acc, call)
         assert type(error) is gq.GradQuorumError
@@ -59,26 +59,26 @@ def test_call_by_a_thread_of_the_server_is_rejected(acc, monkeypatch):
     assert acc.num_accumulated() == 0
 
 
-def test_first_call_on_the_server_by_a_thread_of_it_is_rejected(acc, server, monkeypatch):
+def test_attach_from_a_server_thread_raises(acc, server, monkeypatch):
     error = in_its_thread(monkeypatch, acc, lambda: gq.attach("emb", server.address))
     assert "finalizer" in str(error)
 
 
-def test_call_within_a_call_on_a_round_of_the_server_is_rejected(acc, server):
+def test_call_under_the_lock_of_a_hosted_accumulator_raises(acc, server):
     hosted = server.accumulator("float32", (2, 1), "other")
     with hosted._target._round._lock, pytest.raises(gq.GradQuorumError, match="finalizer"):
         acc.num_accumulated()
     assert acc.num_accumulated() == 0
 
 
-def test_worker_that_leaves_by_a_thread_of_the_server_has_left_soon_after(acc, monkeypatch):
+def test_leave_from_a_server_thread_completes_asynchronously(acc, monkeypatch):
     worker = acc.worker("gone")
     assert acc.num_workers == 1
     assert in_its_thread(monkeypatch, acc, worker.leave) is None
     wait_until(lambda: acc.num_workers == 0, "the worker to leave")
 
 
-def test_close_by_a_thread_of_the_server_says_what_it_discards(acc, server, monkeypatch, caplog):
+def test_close_from_a_server_thread_logs_the_discarded_gradients(acc, server, monkeypatch, caplog):
     accept(acc, [0], [1.0])
     with caplog.at_level(logging.WARNING, logger="gradquorum"):
         assert in_its_thread(monkeypatch, acc, acc.close) == 0
@@ -88,7 +88,7 @@ def test_close_by_a_thread_of_the_server_says_what_it_discards(acc, server, monk
         gq.attach("emb", server.address)
 
 
-def test_close_of_a_hosted_handle_within_a_call_on_its_round_does_not_wait_for_other_closes(server):
+def test_closing_a_hosted_handle_under_its_lock_does_not_deadlock(server):
     handles = [server.accumulator("float32", (2, 1), "emb") for _ in range(2)]
     rounds, inner = server._service.rounds, handles[0]._target._round._lock
     has_rounds = threading.Event()
@@ -112,12 +112,12 @@ def test_close_of_a_hosted_handle_within_a_call_on_its_round_does_not_wait_for_o
     wait_until(lambda: handles[0].closed, "the close")
 
 
-def test_close_of_a_hosted_handle_within_a_save_of_its_round_does_not_wait_for_that_save(folder, monkeypatch):
+def test_closing_a_hosted_handle_during_its_save_does_not_deadlock(folder, monkeypatch):
     write, close, saving = checkpoints.write_checkpoint, RoundRegistry.close, []
 
     def write_and_close(*arguments, **options):
         saving.append(threading.get_ident())
-        hosted.close(for_all=True)  # as a finalizer does
+        hosted.close(for_all=True)  # A finalizer might do this.
         saving.pop()
         write(*arguments, **options)
 
@@ -129,11 +129,11 @@ def test_close_of_a_hosted_handle_within_a_save_of_its_round_does_not_wait_for_t
     monkeypatch.setattr(RoundRegistry, "close", close_elsewhere)
     with gq.Server(checkpoint=folder) as server:
         hosted = server.accumulator("float32", (2, 1), "emb")
-        gq.attach("emb", server.address).publish(0)  # which saves
+        gq.attach("emb", server.address).publish(0)  # This triggers a save.
         wait_until(lambda: hosted.closed and files(folder) == [], "the close")
 
 
-def test_server_at_the_place_of_another_is_not_forgotten_when_that_one_is_closed_again(tmp_path, monkeypatch):
+def test_reentrancy_check_survives_a_second_close_of_the_previous_server(tmp_path, monkeypatch):
     first = gq.Server(tmp_path / "server")
     first.close()
     with gq.Server(tmp_path / "server") as second:

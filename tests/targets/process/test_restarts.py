@@ -1,4 +1,4 @@
-"""A server is killed in the midst of rounds and restarted from its checkpoint: totals stay exact."""
+"""Totals stay exact when a server is killed mid-round and restarted from its checkpoint."""
 
 import json
 import os
@@ -22,13 +22,13 @@ MOMENTS = ["half-filled round", "before an acknowledgement", "after an acknowled
 
 
 class Servers:
-    """One server after the other, with one folder."""
+    """Successive servers that share one checkpoint folder."""
 
     def __init__(self, tmp_path, board, every):
         self.address = str(tmp_path / "server")
         self.folder = tmp_path / "kept"
         self.num_half_filled = 0
-        """How often a killed one left a round that was not empty."""
+        """The number of killed servers that left a non-empty round."""
         self._board = board
         self._command = [sys.executable, "-m", "gradquorum", "serve", "--address", self.address]
         self._command += ["--checkpoint", str(self.folder), "--every", str(every)]
@@ -52,7 +52,7 @@ class Servers:
         assert self._process.returncode == 0
 
     def num_saved(self):
-        """Return how many gradients of the open round are in the folder."""
+        """Return the number of saved gradients in the current round."""
         from gradquorum.core.checkpoint.files import read_checkpoint
 
         try:
@@ -95,7 +95,7 @@ class Crew:
 
 
 def kill_server(moment, board, servers, crew, rng):
-    """Kill the server at a moment of that kind."""
+    """Kill the server at the given kind of moment."""
     if moment == "half-filled round":
         board.pause[()] = 1
         crew.wait_for_progress(6, slice(restarts.NUM_WORKERS))
@@ -141,14 +141,14 @@ def run(tmp_path, every, num_restarts, seed):
     assert acc.global_step == board.next_step
     acc.close()
     servers.end()
-    assert servers.num_half_filled > 0  # else nothing has tested that
+    assert servers.num_half_filled > 0  # Otherwise, the test did not cover this case.
     assert board.num_again > 0
     return board
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("every", [0, 0.05])
-def test_totals_are_exact_however_often_the_server_is_killed(tmp_path, every):
+def test_totals_are_exact_after_many_server_kills(tmp_path, every):
     seed = int.from_bytes(os.urandom(4), "big")
     print(f"seed {seed}")
     board = run(tmp_path, every, NUM_RESTARTS, seed)
