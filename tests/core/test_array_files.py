@@ -1,4 +1,4 @@
-"""Files of arrays: safetensors to other readers, and refused after any change."""
+"""Array files are valid safetensors files, and any corruption is detected."""
 
 import errno
 import os
@@ -37,7 +37,7 @@ def assert_same(got, expected):
         assert got[name].tolist() == array.tolist()
 
 
-def test_arrays_and_metadata_come_back(path):
+def test_arrays_and_metadata_round_trip(path):
     arrays = {**ARRAYS, "brain": np.array([[1.5, -2]], ml_dtypes.bfloat16).T, "complex": np.array([1j], np.complex64)}
     checksum = write_arrays(path, arrays, {"note": "é"})
     got, metadata = read_arrays(path)
@@ -82,14 +82,14 @@ def test_writing_makes_no_copy_of_an_array(path, transposed):
         ({}, {"step": 1}, "expected strings"),
     ],
 )
-def test_what_the_format_cannot_hold_is_rejected_before_writing(path, arrays, metadata, words):
+def test_unsupported_content_is_rejected_before_writing(path, arrays, metadata, words):
     with pytest.raises(gq.InvalidArgumentError, match=words):
         write_arrays(path, arrays, metadata)
     assert os.listdir(path.parent) == []
 
 
 @pytest.mark.slow
-def test_longest_header_is_the_longest_that_safetensors_reads(path):
+def test_header_size_limit_matches_safetensors(path):
     load_file = pytest.importorskip("safetensors.numpy").load_file
     room = container.MAX_HEADER_BYTES - len('{"__metadata__":{"crc32":"00000000","a":""}}')
     write_arrays(path, {}, {"a": "x" * room})
@@ -100,7 +100,7 @@ def test_longest_header_is_the_longest_that_safetensors_reads(path):
 
 @pytest.mark.posix(reason="Windows syncs no folder")
 @pytest.mark.parametrize(("code", "warns"), [(errno.EINVAL, False), (errno.ENOTSUP, False), (errno.EIO, True)])
-def test_folder_that_cannot_be_synced_does_not_fail_the_write(path, monkeypatch, caplog, code, warns):
+def test_failed_folder_fsync_does_not_fail_the_write(path, monkeypatch, caplog, code, warns):
     def fsync(descriptor):
         if stat.S_ISDIR(os.fstat(descriptor).st_mode):
             raise OSError(code, os.strerror(code))
@@ -111,7 +111,7 @@ def test_folder_that_cannot_be_synced_does_not_fail_the_write(path, monkeypatch,
     assert ("was not synced" in caplog.text) == warns
 
 
-def test_any_flipped_bit_and_any_other_length_is_rejected_by_name(path):
+def test_flipped_bit_or_wrong_length_raises_an_error_naming_the_file(path):
     write_arrays(path, {"a": np.ones(1), "none": np.ones((0, 2))}, {"note": "x"})
     whole = path.read_bytes()
     flipped = [(int.from_bytes(whole) ^ 1 << bit).to_bytes(len(whole)) for bit in range(8 * len(whole))]

@@ -1,4 +1,4 @@
-"""Memory limits are seen wherever Linux shows them: made-up files of /proc and /sys/fs/cgroup."""
+"""Detection of Linux memory limits, tested with fake files in /proc and /sys/fs/cgroup."""
 
 import io
 import os
@@ -12,7 +12,7 @@ from gradquorum.core.system import memory
 pytestmark = pytest.mark.posix(reason="Windows gets no limit from us")
 
 MiB = 1 << 20
-NO_LIMIT = 9223372036854771712  # of cgroups v1
+NO_LIMIT = 9223372036854771712  # The value that cgroups v1 reports if there is no limit.
 V2 = "30 25 0:26 {} /sys/fs/cgroup rw,nosuid shared:4 - cgroup2 cgroup2 rw,nsdelegate\n"
 V1 = "40 36 0:36 {} /sys/fs/cgroup/memory ro,relatime master:17 - cgroup cgroup rw,memory\n"
 CPU = "37 36 0:33 / /sys/fs/cgroup/cpu rw - cgroup cgroup rw,cpu\n"
@@ -35,7 +35,7 @@ def v1(path, limit, used=0, mount="/sys/fs/cgroup/memory", **stat):
 
 
 FLAT = {"/sys/fs/cgroup/memory/a/memory.use_hierarchy": "0\n"}
-MACHINES = {  # /proc/self/cgroup, /proc/self/mountinfo, other files; each leaves 20 MiB
+MACHINES = {  # Each entry has /proc/self/cgroup, /proc/self/mountinfo and other files, and leaves 20 MiB.
     "v2, own limit": ("0::/a/b", V2.format("/"), v2("/a/b", 50, 30)),
     "v2, Slurm job above its task": ("0::/job/step/task", V2.format("/"), v2("/job", 50, 30) | v2("/job/step", "max")),
     "v2, siblings fill the parent": ("0::/a/b", V2.format("/"), v2("/a", 500, 480) | v2("/a/b", 100, 10)),
@@ -76,35 +76,36 @@ def machine(monkeypatch):
 
 
 @pytest.mark.parametrize("name", MACHINES)
-def test_the_tightest_limit_is_seen(machine, name):
+def test_available_memory_follows_the_tightest_limit(machine, name):
     machine(*MACHINES[name])
     assert memory.available_bytes() == 20 * MiB
 
 
 @pytest.mark.parametrize(("groups", "root"), [("0::/mine", "/other"), ("0::/../other", "/"), ("nonsense", "/")])
-def test_limit_of_an_unrelated_cgroup_does_not_count(machine, groups, root):
+def test_limit_of_an_unrelated_cgroup_is_ignored(machine, groups, root):
     machine(groups, V2.format(root), v2("/", 20))
     assert memory.available_bytes() == 1024 * MiB
 
 
-def test_nothing_is_available_above_a_limit(machine):
+def test_no_memory_is_available_when_usage_exceeds_the_limit(machine):
     machine("0::/", V2.format("/"), v2("/", 20, 30))
     assert memory.available_bytes() == 0
 
 
-def test_all_memory_is_available_where_nothing_says_otherwise(machine):
+def test_available_memory_falls_back_to_physical_memory(machine):
     machine("", "", {"/proc/meminfo": "MemTotal: 1 kB\n"})
     assert memory.available_bytes() == os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 
 
-def test_this_machine_has_some_of_its_memory_available():
+def test_available_memory_is_positive_and_at_most_physical_memory():
     assert 0 < memory.available_bytes() <= os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 
 
 @pytest.mark.linux
-def test_table_is_rejected_above_the_limit_but_not_for_memory_that_is_in_use(machine):
+def test_table_size_is_checked_against_the_limit_not_free_memory(machine):
     machine("0::/job/task", V2.format("/"), v2("/job", 20, 19))
-    assert gq.shared_table(4 * MiB, "float32").nbytes == 16 * MiB  # most of its pages may never be written to
+    # Most of the table's pages may never be written, so memory in use does not count.
+    assert gq.shared_table(4 * MiB, "float32").nbytes == 16 * MiB
     for size, consistent in [(6 * MiB, False), (4 * MiB, True)]:
         with pytest.raises(gq.ResourceExhaustedError, match=f"{20 * MiB} bytes"):
             gq.shared_table(size, "float32", consistent=consistent)
@@ -112,7 +113,7 @@ def test_table_is_rejected_above_the_limit_but_not_for_memory_that_is_in_use(mac
 
 @pytest.mark.linux
 @pytest.mark.parametrize("name", ["v2, Slurm job above its task", "v1, container"])
-def test_server_rejects_what_the_limit_leaves_no_room_for(machine, name):
+def test_server_rejects_a_gradient_larger_than_available_memory(machine, name):
     machine(*MACHINES[name])
     with gq.Server() as server, gq.ConditionalAccumulator("float32", target=server.address) as acc:
         with pytest.raises(gq.ResourceExhaustedError, match=f"{20 * MiB} available"):

@@ -1,4 +1,4 @@
-"""The kernels that group ids and sum bags: their results, and the same bits whatever the engine or the threads."""
+"""The kernels that group ids and sum bags. Results are bitwise identical for any engine and thread count."""
 
 import numpy as np
 import pytest
@@ -32,14 +32,14 @@ def test_bags_are_sums_of_weighted_rows_and_zeros_if_empty(engine):
         *[([0, 1], bounds, ValueError) for bounds in ([], [1, 2], [0, 1], [0, 3], [0, 9, 2], [0, -1, 2])],
     ],
 )
-def test_ids_outside_the_table_and_bounds_that_do_not_fit_are_rejected(engine, ids, bounds, error):
+def test_sum_bags_rejects_out_of_range_ids_and_invalid_bounds(engine, ids, bounds, error):
     with pytest.raises(error):
         get_engine(engine).sum_bags(TABLE, np.array(ids), np.array(bounds, np.int64), None)
 
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize("width", [1, 12, 64, 91])
-def test_native_kernels_are_bitwise_identical_to_the_reference_on_any_threads(width, dtype):
+def test_native_kernels_match_the_reference_bitwise_for_any_thread_count(width, dtype):
     pytest.importorskip("gradquorum._native", exc_type=ImportError)
     native, reference, rng = get_engine("native"), get_engine("reference"), np.random.default_rng(width)
     table, ids = rng.normal(size=(500, width)).astype(dtype), rng.zipf(1.2, 5000) % 500
@@ -47,7 +47,7 @@ def test_native_kernels_are_bitwise_identical_to_the_reference_on_any_threads(wi
     for weights in None, rng.normal(size=5000).astype(dtype):
         expected = reference.sum_bags(table, ids, bounds, weights).tobytes()
         assert {native.sum_bags(table, ids, bounds, weights, n).tobytes() for n in (IDLE_THREADS, 1, 3)} == {expected}
-    for factor in 1, 4099, 0x61C8864680B583EB:  # dense, sparse, and hashes
+    for factor in 1, 4099, 0x61C8864680B583EB:  # These factors give dense, sparse and hash-like ids.
         np.testing.assert_equal(native.group_ids(ids * factor), reference.group_ids(ids * factor))
 
 

@@ -1,4 +1,4 @@
-"""Blocks as arrays and back: the same content for both engines; the native one refuses what would hurt it."""
+"""Export and import of blocks as arrays. Both engines export the same arrays, and the native one rejects bad input."""
 
 import contextlib
 import threading
@@ -48,7 +48,7 @@ def assert_same_parts(a, b):
 
 @pytest.mark.parametrize("ids", [[1, 4, 9], [4, 1, 9], [4, 1, 4], []], ids=repr)
 @pytest.mark.parametrize("merged", [False, True])
-def test_sparse_block_has_the_same_parts_on_both_engines_and_comes_back_as_it_was(spec, ids, merged):
+def test_sparse_block_exports_identically_and_round_trips_across_engines(spec, ids, merged):
     exported = []
     for name in ("reference", "native"):
         rng = np.random.default_rng(1)
@@ -66,13 +66,13 @@ def test_sparse_block_has_the_same_parts_on_both_engines_and_comes_back_as_it_wa
             assert_same_parts(checked, parts)
             assert_same_parts(there.export_block(there.import_block(checked, number)), parts)
         exported.append(parts)
-    if ids or not merged:  # of no rows an engine need not know the width
+    if ids or not merged:  # An engine need not know the row width of an empty merged block.
         assert_same_parts(*exported)
 
 
 @pytest.mark.parametrize("absent", [False, True])
 @pytest.mark.parametrize("merged", [False, True])
-def test_dense_block_has_the_same_parts_on_both_engines_and_comes_back_as_it_was(spec, absent, merged):
+def test_dense_block_exports_identically_and_round_trips_across_engines(spec, absent, merged):
     exported = []
     for name in ("reference", "native"):
         rng = np.random.default_rng(1)
@@ -91,7 +91,7 @@ def test_dense_block_has_the_same_parts_on_both_engines_and_comes_back_as_it_was
 
 @pytest.mark.parametrize("name", ["reference", "native"])
 @pytest.mark.parametrize("kind", ["sparse", "dense"])
-def test_subnormal_weights_are_added_up_where_another_library_has_them_flushed(name, kind):
+def test_subnormal_weights_are_summed_when_flush_to_zero_is_enabled(name, kind):
     reducer = getattr(get_engine(name), f"{kind}_reducer")(
         ReducerSpec(np.dtype("float64"), np.dtype("float64"), "MEAN_BY_WEIGHT", 1)
     )
@@ -102,7 +102,7 @@ def test_subnormal_weights_are_added_up_where_another_library_has_them_flushed(n
     assert reducer.export_block(merged).weight == 2e-310
 
 
-def test_counts_beyond_32_bits_come_back():
+def test_counts_above_32_bits_survive_import_and_export():
     spec = ReducerSpec(np.dtype("float32"), np.dtype("float32"), "MEAN", 1)
     parts = SparseParts(np.array([3]), np.ones((1, 1), np.float32), np.array([2**40]), 1.0)
     for name in ("reference", "native"):
@@ -131,7 +131,7 @@ BAD = {
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_native_import_rejects_what_would_make_a_broken_block(name):
+def test_native_import_rejects_an_invalid_sparse_block(name):
     from gradquorum import _native
 
     reducer = _native.SparseReducer("float32", "float32", "MEAN", 1)
@@ -140,13 +140,14 @@ def test_native_import_rejects_what_would_make_a_broken_block(name):
         reducer.import_block(**{**GOOD, **BAD[name]})
 
 
-def test_native_import_checks_the_ids_that_it_keeps_while_another_thread_writes_them():
+def test_native_import_validates_its_copy_of_concurrently_modified_ids():
     from gradquorum import _native
 
     reducer = _native.SparseReducer("float32", "float32", "MEAN", 1)
     ids, rows = np.arange(10**5), np.ones((10**5, 1), np.float32)
     good_and_bad = np.tile([0, 10**9], 10**6)
-    first = as_strided(ids, good_and_bad.shape, (0,))  # all of them go to one place, in calls that let go of the GIL
+    # Every write to this view goes to ids[0], in NumPy calls that release the GIL.
+    first = as_strided(ids, good_and_bad.shape, (0,))
 
     def write():
         for _ in range(50):
@@ -163,7 +164,7 @@ def test_native_import_checks_the_ids_that_it_keeps_while_another_thread_writes_
 @pytest.mark.parametrize(
     "bad", [{"count": 0}, {"count": -1}, {"total": None}, {"total": np.ones((1, 2), np.float32)}], ids=repr
 )
-def test_native_import_rejects_a_broken_dense_block(bad):
+def test_native_import_rejects_an_invalid_dense_block(bad):
     from gradquorum import _native
 
     reducer = _native.DenseReducer("float32", "float32", "MEAN", 1)
@@ -173,7 +174,7 @@ def test_native_import_rejects_a_broken_dense_block(bad):
         reducer.import_block(**{**good, **bad})
 
 
-def test_native_export_rejects_the_block_of_another_kind():
+def test_native_export_rejects_a_block_of_the_wrong_type():
     from gradquorum import _native
 
     sparse = _native.SparseReducer("float32", "float32", "MEAN", 1)

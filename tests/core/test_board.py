@@ -1,4 +1,4 @@
-"""A read of a board counts only if it met no write."""
+"""A read of a `Board` is valid only if no write overlapped it."""
 
 import os
 
@@ -11,7 +11,7 @@ pytestmark = pytest.mark.linux(reason="it looks at /proc")
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_read_that_meets_a_write_is_repeated(fails):
+def test_read_is_retried_after_an_overlapping_write(fails):
     def read(note):
         if not note:
             with board:

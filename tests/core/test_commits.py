@@ -1,4 +1,4 @@
-"""The rule of `gradquorum.core.rounds.round`: nothing of the user's can run within a commit."""
+"""The commit rule of `gradquorum.core.rounds.round`: no user code can run during a commit."""
 
 import dis
 import inspect
@@ -25,8 +25,8 @@ def commits():
 
 
 @pytest.mark.parametrize(("method", "line"), list(commits()))
-def test_commit_makes_no_container_before_it_calls_anything(method, line):
-    # Making one may start a garbage collection, and that a finalizer, which may call the same round.
+def test_commit_allocates_no_container_before_its_first_call(method, line):
+    # An allocation can trigger garbage collection, which can run a finalizer that re-enters the same `Round`.
     number = 0
     for instruction in dis.get_instructions(method):
         at = instruction.positions.lineno
@@ -40,5 +40,5 @@ def test_commit_makes_no_container_before_it_calls_anything(method, line):
     assert number > 3
 
 
-def test_there_are_commits():
+def test_commit_markers_are_found_in_the_source():
     assert len(list(commits())) > 8

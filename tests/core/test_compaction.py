@@ -1,4 +1,4 @@
-"""When the log of an open round is looked at, and merged."""
+"""When an accumulator checks whether to compact its log, and how large the log can grow."""
 
 from itertools import pairwise
 
@@ -9,7 +9,7 @@ import gradquorum as gq
 from gradquorum.core.host.compaction import Compactor
 
 
-def test_log_not_worth_merging_is_looked_at_again_only_when_it_has_grown_by_a_tenth(monkeypatch):
+def test_skipped_compaction_is_retried_only_after_ten_percent_growth(monkeypatch):
     looks = []
 
     def merged_logs(self, logs, num_bytes, growth, original=Compactor._merged_logs):
@@ -21,7 +21,7 @@ def test_log_not_worth_merging_is_looked_at_again_only_when_it_has_grown_by_a_te
     acc = gq.SparseConditionalAccumulator("float32", (10**6, 4))
     rows = np.ones((1000, 4), np.float32)
     for number in range(1500):
-        first = 1000 * int(number / 2.4)  # so the log stays a little smaller than is worth merging
+        first = 1000 * int(number / 2.4)  # This overlap keeps the log just below the size at which compaction pays off.
         acc.apply_grad(np.arange(first, first + 1000), rows)
     grown = [after / before for (before, merged), (after, _) in pairwise(looks) if not merged]
     assert len(grown) > 10
@@ -31,7 +31,7 @@ def test_log_not_worth_merging_is_looked_at_again_only_when_it_has_grown_by_a_te
 @pytest.mark.linux
 @pytest.mark.parametrize("num_rows", [10, 500, 4096, 20_000])
 @pytest.mark.parametrize("num_new", [0, 0.39], ids=["the same ids", "nearly worth merging"])
-def test_server_uses_the_mib_beside_the_distinct_rows_and_no_more_than_is_promised(num_rows, num_new):
+def test_server_log_uses_its_extra_mib_and_stays_within_the_memory_bound(num_rows, num_new):
     rows, row_bytes, mib = np.ones((num_rows, 64), np.float32), 64 * 4 + 8, 1 << 20
     most_beyond_growth = 0.0
     with gq.Server() as server:
@@ -44,5 +44,5 @@ def test_server_uses_the_mib_beside_the_distinct_rows_and_no_more_than_is_promis
             assert round_.log_bytes <= 3 * distinct + mib
             most_beyond_growth = max(most_beyond_growth, round_.compact_above_bytes - 2.5 * distinct)
         acc.discard()
-    if not num_new:  # else the estimate of the distinct rows may be off by as much
+    if not num_new:  # With new ids, the estimate of the distinct rows can itself be off by a MiB.
         assert most_beyond_growth >= mib

@@ -1,4 +1,4 @@
-"""`consume` gives what `merge` gives, gives memory back on the way, and loses nothing when it fails."""
+"""`consume` returns the same result as `merge`, frees its input as it goes, and loses nothing if it fails."""
 
 import numpy as np
 import pytest
@@ -11,7 +11,7 @@ _native = pytest.importorskip("gradquorum._native")
 NATIVE = native_module.NativeEngine()
 SPEC = ReducerSpec(np.dtype("f4"), np.dtype("f4"), "MEAN", 2)
 RANGE_ROWS = 2 * 8192
-"""About as many rows are merged, and given back, together."""
+"""The approximate number of rows that are merged and freed at a time."""
 
 
 def blocks_of(reducer, num_rows=20_000, width=64, lend=False):
@@ -31,18 +31,18 @@ def assert_same(got, want):
 @pytest.mark.parametrize("width", [0, 1, 4, 64])
 @pytest.mark.parametrize("num_rows", [1, 20_000])
 @pytest.mark.parametrize("compacted", [0, 3])
-def test_consumed_when_merged_before_expect_the_same(width, num_rows, compacted):
+def test_consume_matches_merge_and_can_be_repeated(width, num_rows, compacted):
     reducer = NATIVE.sparse_reducer(SPEC)
     blocks, kept = blocks_of(reducer, num_rows, width), []
     if compacted:
         blocks = [reducer.compact(blocks[:compacted]), *blocks[compacted:]]
     want = reducer.merge(blocks, (width,), 4)
     assert_same(reducer.consume(blocks, (width,), 4, kept), want)
-    assert_same(reducer.consume(blocks, (width,), 4, kept), want)  # as when the first was cut off
+    assert_same(reducer.consume(blocks, (width,), 4, kept), want)  # This is the retry after an interrupted call.
 
 
 @pytest.mark.linux(reason="elsewhere the memory stays until the blocks are gone")
-def test_consumed_expect_the_blocks_to_have_given_back_what_the_result_takes():
+def test_consume_frees_about_as_many_rows_as_the_result_has():
     reducer = NATIVE.sparse_reducer(SPEC)
     blocks = blocks_of(reducer)
     assert all((reducer.export_block(block).rows != 0).mean() > 0.99 for block in blocks)
@@ -52,7 +52,7 @@ def test_consumed_expect_the_blocks_to_have_given_back_what_the_result_takes():
 
 
 @pytest.mark.linux(reason="elsewhere the memory stays until the blocks are gone")
-def test_consumed_when_some_were_merged_before_expect_only_those_to_have_given_back_theirs():
+def test_consume_frees_only_the_compacted_block_after_a_compaction():
     reducer = NATIVE.sparse_reducer(SPEC)
     blocks = blocks_of(reducer)
     blocks = [reducer.compact(blocks[:3]), blocks[3]]
@@ -62,7 +62,7 @@ def test_consumed_when_some_were_merged_before_expect_only_those_to_have_given_b
     np.testing.assert_array_equal(reducer.export_block(blocks[1]).rows, last)
 
 
-def test_consumed_when_values_are_borrowed_expect_them_untouched():
+def test_consume_leaves_borrowed_values_unchanged():
     reducer = NATIVE.sparse_reducer(SPEC)
     blocks = blocks_of(reducer, lend=True)
     want = reducer.merge(blocks, (64,), 4)
@@ -70,14 +70,14 @@ def test_consumed_when_values_are_borrowed_expect_them_untouched():
     assert_same(reducer.merge(blocks, (64,), 4), want)
 
 
-def test_consumed_by_the_reference_engine_expect_a_merge():
+def test_reference_engine_consume_is_a_plain_merge():
     reducer, kept = ReferenceEngine().sparse_reducer(SPEC), []
     blocks = blocks_of(reducer, 100)
     assert_same(reducer.consume(blocks, (64,), 4, kept), reducer.merge(blocks, (64,), 4))
     assert kept == []
 
 
-def test_consuming_when_an_allocation_fails_expect_nothing_lost():
+def test_consume_loses_nothing_when_an_allocation_fails():
     reducer = NATIVE.sparse_reducer(SPEC)
     blocks, kept = blocks_of(reducer), []
     want = reducer.merge(blocks, (64,), 4)
@@ -97,7 +97,7 @@ def test_consuming_when_an_allocation_fails_expect_nothing_lost():
     assert_same(got, want)
 
 
-def test_consuming_what_is_no_log_expect_an_error_and_nothing_kept():
+def test_consume_rejects_blocks_of_different_widths_and_keeps_nothing():
     reducer, kept = NATIVE.sparse_reducer(SPEC), []
     blocks = blocks_of(reducer, 10)
     with pytest.raises(ValueError, match="different widths"):

@@ -1,4 +1,4 @@
-"""A control operation is defined once: it reaches the round of a server without any code of its own."""
+"""A control operation is defined once, and works on a server without any transport code of its own."""
 
 import msgspec
 import pytest
@@ -14,7 +14,7 @@ from gradquorum.targets.process.protocol.control import from_control
 
 @pytest.mark.linux
 @pytest.mark.parametrize("worker", ["w\udcff", "7", 7, 2**70])
-def test_new_operation_travels_with_its_arguments_and_its_result(monkeypatch, server, worker):
+def test_new_operation_sends_its_arguments_and_result_through_a_server(monkeypatch, server, worker):
     class Ahead(control.Operation[tuple[int, bool]], frozen=True):
         worker: int | str
         steps: control.Count
@@ -39,7 +39,7 @@ def test_new_operation_travels_with_its_arguments_and_its_result(monkeypatch, se
         ("LastSequence", (None,)),
     ],
 )
-def test_server_rejects_arguments_that_do_not_fit_the_fields(name, arguments):
+def test_server_rejects_arguments_that_do_not_match_the_fields(name, arguments):
     with pytest.raises(msgspec.ValidationError):
         from_control(m.Control(0, name, arguments), from_worker)
 

@@ -1,4 +1,4 @@
-"""The kernels of dense Adam: waiting gives what one pass gives, and the same bits on any engine and threads."""
+"""The dense Adam kernels. Deferred updates match full updates, and no engine or thread count changes a result."""
 
 import numpy as np
 import pytest
@@ -14,7 +14,7 @@ def new_table(shape, dtype):
 
 
 def train(engine, table, num_steps, capacity, num_threads=1):
-    """Step under a schedule of all settings. Return the number of passes over the table."""
+    """Train with hyperparameters that change between steps, and return the number of full updates."""
     rng, backlog, num_passes = np.random.default_rng(1), Backlog.empty(table.weight, capacity), 0
     num_rows, width = table.weight.shape
     for count in range(1, num_steps + 1):
@@ -36,7 +36,7 @@ def train(engine, table, num_steps, capacity, num_threads=1):
 
 
 @pytest.mark.parametrize(("dtype", "error"), [("float32", 1e-5), ("float64", 1e-13)])
-def test_deferred_updates_give_the_result_of_full_updates(engine, dtype, error):
+def test_deferred_updates_match_full_updates(engine, dtype, error):
     waited, passed = new_table((32, 5), dtype), new_table((32, 5), dtype)
     assert train(get_engine(engine), waited, 300, 100) < 20
     assert train(get_engine(engine), passed, 300, 0) == 300
@@ -73,7 +73,7 @@ def test_bad_ids_are_rejected_and_nothing_changes(engine, ids, error):
 
 
 @pytest.mark.parametrize("num_threads", [1, 2, 8])
-def test_updating_tables_in_one_call_is_bitwise_identical_to_one_call_each(num_threads):
+def test_batched_table_updates_are_bitwise_identical_to_separate_calls(num_threads):
     def tasks():
         for capacity, dtype in enumerate(["float32", "float64"] * 3):
             table = new_table((900, 1 + 20 * capacity), dtype)

@@ -1,4 +1,4 @@
-"""The native engine gives the bits of the reference engine: on everything, however it gets there."""
+"""The native engine's results are bitwise identical to the reference engine's, on every code path."""
 
 import gc
 import threading
@@ -47,7 +47,7 @@ def make_blocks(reducer, gradients, rng, lend):
 
 
 @pytest.mark.parametrize(("dtype", "accumulate", "reduction"), SPECS)
-def test_sparse_log_when_merged_any_way_is_bitwise_identical_to_the_reference(kernels, dtype, accumulate, reduction):
+def test_sparse_merge_matches_the_reference_bitwise_with_any_compaction(kernels, dtype, accumulate, reduction):
     for seed in range(12):
         rng = np.random.default_rng([seed, 7])
         spec = ReducerSpec(dtype, accumulate, reduction, num_threads=int(rng.integers(1, 4)))
@@ -74,7 +74,7 @@ def test_sparse_log_when_merged_any_way_is_bitwise_identical_to_the_reference(ke
 @pytest.mark.parametrize(("dtype", "accumulate"), PAIRS, ids=lambda dtype: dtype.name)
 @pytest.mark.parametrize("width", [1, 2, 24])
 @pytest.mark.slow
-def test_large_log_when_merged_with_threads_is_bitwise_identical_to_the_reference(dtype, accumulate, width):
+def test_large_multithreaded_merge_matches_the_reference_bitwise(dtype, accumulate, width):
     rng = np.random.default_rng(3)
     reduction = "SUM" if dtype.kind == "i" else "MEAN"
     gradients = []
@@ -92,7 +92,7 @@ def test_large_log_when_merged_with_threads_is_bitwise_identical_to_the_referenc
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("dtype", "accumulate"), PAIRS, ids=lambda dtype: dtype.name)
-def test_log_so_large_that_its_ranges_are_ordered_late_is_bitwise_identical_to_the_reference(dtype, accumulate):
+def test_very_large_merge_with_lazily_sorted_ranges_matches_the_reference_bitwise(dtype, accumulate):
     rng = np.random.default_rng(5)
     spec = ReducerSpec(dtype, accumulate, "SUM" if dtype.kind == "i" else "MEAN_BY_WEIGHT", num_threads=2)
     gradients = []
@@ -107,7 +107,7 @@ def test_log_so_large_that_its_ranges_are_ordered_late_is_bitwise_identical_to_t
             assert same_bits(got, want)
 
 
-def test_log_of_many_small_gradients_when_merged_is_bitwise_identical_to_the_reference():
+def test_merge_of_many_small_gradients_matches_the_reference_bitwise():
     rng = np.random.default_rng(4)
     spec = ReducerSpec(np.dtype(np.float32), np.dtype(np.float32), "MEAN", num_threads=2)
     gradients = [(rng.integers(0, 20_000, 50), numbers(rng, spec.dtype, (50, 3)), 1.0) for _ in range(1500)]
@@ -120,7 +120,7 @@ def test_log_of_many_small_gradients_when_merged_is_bitwise_identical_to_the_ref
 
 
 @pytest.mark.parametrize(("dtype", "accumulate", "reduction"), SPECS)
-def test_dense_log_when_merged_any_way_is_bitwise_identical_to_the_reference(kernels, dtype, accumulate, reduction):
+def test_dense_merge_matches_the_reference_bitwise_with_any_compaction(kernels, dtype, accumulate, reduction):
     for seed in range(8):
         rng = np.random.default_rng([seed, 11])
         spec = ReducerSpec(dtype, accumulate, reduction, num_threads=int(rng.integers(1, 4)))
@@ -142,7 +142,7 @@ def test_dense_log_when_merged_any_way_is_bitwise_identical_to_the_reference(ker
 
 
 @pytest.mark.parametrize(("dtype", "accumulate"), PAIRS, ids=lambda dtype: dtype.name)
-def test_finite_when_asked_for_expect_what_the_reference_says(kernels, dtype, accumulate):
+def test_check_finite_matches_the_reference(kernels, dtype, accumulate):
     spec = ReducerSpec(dtype, accumulate, "SUM")
     for seed in range(40):
         rng = np.random.default_rng(seed)
@@ -160,11 +160,11 @@ def test_finite_when_asked_for_expect_what_the_reference_says(kernels, dtype, ac
             assert (got.finite, got.lent) == (want.finite, want.lent)
 
 
-def test_distinct_bytes_when_few_expect_exact_and_when_many_expect_close():
+def test_distinct_bytes_is_exact_for_few_ids_and_close_for_many():
     spec = ReducerSpec(np.dtype("f4"), np.dtype("f4"), "MEAN")
     native, reference = NATIVE.sparse_reducer(spec), REFERENCE.sparse_reducer(spec)
     rng = np.random.default_rng(0)
-    close = 0.1  # six standard deviations: each process has hashes of its own
+    close = 0.1  # This allows six standard deviations, because each process salts its hashes differently.
     for n, error in ((1, 0.0), (500, 0.0), (2047, 0.0), (2300, close), (10_000, close), (200_000, close)):
         gradients = [(rng.integers(0, n, n), np.ones((n, 2), "f4"), 1.0) for _ in range(3)]
         got = native.distinct_bytes(make_blocks(native, gradients, rng, False))
@@ -177,8 +177,8 @@ def test_distinct_bytes_when_few_expect_exact_and_when_many_expect_close():
 class TestMemory:
     spec = ReducerSpec(np.dtype("f4"), np.dtype("f4"), "MEAN")
 
-    def test_borrowed_values_when_the_block_dies_expect_released(self):
-        class Lender(np.ndarray):  # plain arrays cannot be referred to weakly
+    def test_borrowed_values_are_released_when_the_block_is_freed(self):
+        class Lender(np.ndarray):  # A subclass, so that the test can hold a weak reference.
             pass
 
         values = np.ones((3, 4), "f4").view(Lender)
@@ -192,7 +192,7 @@ class TestMemory:
         gc.collect()
         assert alive() is None
 
-    def test_blocks_when_referred_to_weakly_expect_it_to_work(self):
+    def test_blocks_support_weak_references(self):
         block = NATIVE.sparse_reducer(self.spec).block(np.arange(3), np.ones((3, 4), "f4"))
         alive = weakref.ref(block)
         del block
@@ -200,13 +200,13 @@ class TestMemory:
         assert alive() is None
 
     @pytest.mark.parametrize("engine", [NATIVE, REFERENCE])
-    def test_results_when_made_read_only_expect_them_writable_again_if_wished(self, engine):
+    def test_read_only_results_can_be_made_writable_again(self, engine):
         reducer = engine.sparse_reducer(self.spec)
         for array in reducer.merge([reducer.block(np.arange(3), np.ones((3, 4), "f4"))], (4,), 1):
             array.flags.writeable = False
             array.flags.writeable = True
 
-    def test_results_when_dropped_expect_memory_back_in_the_pool(self):
+    def test_dropped_results_return_their_memory_to_the_pool(self):
         reducer = NATIVE.sparse_reducer(self.spec)
         gc.collect()
         before = _native.memory_stats()["live_buffers"]
@@ -225,7 +225,7 @@ class TestMemory:
         _native.trim_memory()
         assert _native.memory_stats()["kept_bytes"] == 0
 
-    def test_allocation_when_it_fails_expect_memory_error_and_nothing_changed(self):
+    def test_failed_allocation_raises_memory_error_and_changes_nothing(self):
         reducer = NATIVE.sparse_reducer(self.spec)
         ids, values = np.array([3, 1, 3]), np.ones((3, 4), "f4")
         block = reducer.block(ids, values)
@@ -251,7 +251,7 @@ class TestMemory:
 
 
 class TestArgumentValidation:
-    """What the core is handed by mistake is refused, by an exception."""
+    """The native module raises an exception for invalid arguments."""
 
     def reducer(self, dtype="float32"):
         return _native.SparseReducer(dtype, "float32", "MEAN", 1)
@@ -279,17 +279,17 @@ class TestArgumentValidation:
             ([0, 1, 2], np.ones((3, 2), "f4")),
         ],
     )
-    def test_arrays_when_wrong_expect_rejection(self, ids, values):
+    def test_block_rejects_invalid_arrays(self, ids, values):
         with pytest.raises((TypeError, ValueError, BufferError)):
             self.reducer().block(ids, values, 1.0, False, False)
 
-    def test_values_when_not_aligned_expect_rejection(self):
+    def test_block_rejects_unaligned_values(self):
         raw = np.zeros(25, np.uint8)[1:].view("f4").reshape(3, 2)
         with pytest.raises((TypeError, ValueError)):
             self.reducer().block(np.arange(3), raw, 1.0, True, False)
 
     @pytest.mark.filterwarnings("ignore:nanobind")
-    def test_blocks_when_wrong_expect_rejection(self):
+    def test_merge_and_compact_reject_invalid_blocks_and_shapes(self):
         reducer = self.reducer()
         block = reducer.block(np.arange(3), np.ones((3, 2), "f4"), 1.0, False, False)
         dense = _native.DenseReducer("float32", "float32", "MEAN", 1).block(np.ones(3, "f4"), 1.0, False, False)
@@ -319,24 +319,24 @@ class TestArgumentValidation:
             ("float32", "float32", "MEAN", -1),
         ],
     )
-    def test_spec_when_wrong_expect_rejection(self, arguments):
+    def test_reducer_rejects_an_invalid_spec(self, arguments):
         for kind in (_native.SparseReducer, _native.DenseReducer):
             with pytest.raises((TypeError, ValueError)):
                 kind(*arguments)
 
     @pytest.mark.filterwarnings("ignore:nanobind")
-    def test_reducer_when_not_made_expect_rejection(self):
+    def test_uninitialized_reducer_raises_type_error(self):
         unmade = _native.SparseReducer.__new__(_native.SparseReducer)
         with pytest.raises(TypeError):
             unmade.merge([], (), 1)
 
-    def test_memory_when_made_by_others_expect_rejection(self):
+    def test_result_memory_type_cannot_be_instantiated_from_python(self):
         memory = type(NATIVE.dense_reducer(ReducerSpec(np.dtype("f4"), np.dtype("f4"), "SUM")).merge([], (2,), 0).base)
         with pytest.raises(TypeError):
             memory.__new__(memory)
 
 
-def test_log_when_used_by_many_threads_expect_bitwise_identical_results():
+def test_concurrent_merges_of_one_log_are_bitwise_identical():
     spec = ReducerSpec(np.dtype("f4"), np.dtype("f4"), "MEAN", 3)
     native = NATIVE.sparse_reducer(spec)
     rng = np.random.default_rng(1)
@@ -366,7 +366,7 @@ def test_log_when_used_by_many_threads_expect_bitwise_identical_results():
 @pytest.mark.parametrize("bounds", [None, (0, 40)], ids=["hash", "ranges"])
 @pytest.mark.parametrize("row", [(), (0,), (3,), (2, 8)])
 @pytest.mark.parametrize("dtype", ["float32", "complex128", BFLOAT16])
-def test_split_expect_the_bytes_of_the_reference_and_every_row_where_its_id_belongs(bounds, row, dtype):
+def test_split_matches_the_reference_and_routes_each_row_by_its_id(bounds, row, dtype):
     rng = np.random.default_rng(7)
     for count in (0, 1, 57):
         ids = rng.integers(-10, 100, count)
@@ -382,7 +382,7 @@ def test_split_expect_the_bytes_of_the_reference_and_every_row_where_its_id_belo
             assert (bytes(memory)[: len(at)], bytes(memory)[begin:]) == (at, rows)
 
 
-def test_split_of_what_does_not_fit_together_is_rejected():
+def test_split_rejects_invalid_arguments():
     ids, values = np.arange(3), np.ones((3, 2))
     for wrong in (
         (ids[:2], values, 2, None),

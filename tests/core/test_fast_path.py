@@ -1,4 +1,4 @@
-"""The short way through the checks of a sparse gradient lets through what the long way does, as it does, or nothing."""
+"""The fast path for validating a sparse gradient either matches full validation or falls back to it."""
 
 import numpy as np
 import pytest
@@ -11,7 +11,7 @@ IDS, VALUES = np.array([8, 0, 8]), np.ones((3, 4), np.float32)
 
 
 @pytest.mark.parametrize("spec", [SPEC, gq.SparseSpec("float32", (None, 4)), gq.SparseSpec("float32", None)])
-def test_plain_gradient_is_what_the_checks_make_of_it(spec):
+def test_fast_path_matches_full_validation(spec):
     plain = plain_sparse(spec, IDS, VALUES)
     assert plain is not None
     checked, _ = check_sparse(spec, "", IDS, VALUES)
@@ -42,5 +42,5 @@ def test_plain_gradient_is_what_the_checks_make_of_it(spec):
         pytest.param(np.array([0, 1, -1]), VALUES, id="a negative id"),
     ],
 )
-def test_all_others_go_the_long_way(ids, values):
+def test_unusual_or_invalid_input_skips_the_fast_path(ids, values):
     assert plain_sparse(SPEC, ids, values) is None

@@ -1,4 +1,4 @@
-"""Which calls of the native engine let other threads run: those that take longer than handing the GIL over does."""
+"""The native engine releases the GIL only for calls that take longer than a GIL handover."""
 
 import sys
 import threading
@@ -17,14 +17,14 @@ FLOAT32 = np.dtype(np.float32)
 
 
 def lets_another_thread_run(call, seconds):
-    """Whether a thread that wants the GIL gets it while `call` is repeated for so long; nobody is forced to yield."""
+    """Return whether another thread gets the GIL while `call` is repeated for `seconds`, with no forced switches."""
     gate, has_run, before = threading.Lock(), [], sys.getswitchinterval()
     thread = threading.Thread(target=lambda: has_run.append(gate.acquire()))
     gate.acquire()
     sys.setswitchinterval(10 * TIMEOUT)
     try:
         thread.start()
-        time.sleep(0.05)  # whoever began to wait for the GIL with the old interval has had it
+        time.sleep(0.05)  # Let any thread that is still waiting with the old switch interval get the GIL.
         until = time.monotonic() + seconds
         gate.release()
         while not has_run and time.monotonic() < until:
@@ -50,10 +50,10 @@ def making_of_block(ids, lend, check_finite=False):
         pytest.param(np.arange(8193), True, False, id="lent with many ids"),
     ],
 )
-def test_other_threads_run_during_work_on_a_large_gradient(ids, lend, check_finite):
+def test_gil_is_released_for_a_large_gradient(ids, lend, check_finite):
     assert lets_another_thread_run(making_of_block(ids, lend, check_finite), TIMEOUT)
 
 
 @pytest.mark.parametrize(("num_rows", "lend"), [(8, False), (8192, True)])
-def test_gil_is_kept_where_there_is_little_to_do(num_rows, lend):
+def test_gil_is_kept_for_cheap_calls(num_rows, lend):
     assert not lets_another_thread_run(making_of_block(np.arange(num_rows), lend), 0.1)

@@ -1,4 +1,4 @@
-"""Signals that were held back are never lost for good."""
+"""`HeldSignals` never blocks a signal permanently."""
 
 import signal
 
@@ -7,7 +7,7 @@ import pytest
 from gradquorum.core.system.signals import HeldSignals
 
 
-def test_ctrl_c_still_works_after_another_signal_has_interrupted_the_shutdown(monkeypatch):
+def test_ctrl_c_still_works_after_an_interrupted_held_signals_exit(monkeypatch):
     def interrupted():
         raise TimeoutError
 

@@ -38,6 +38,6 @@ print(cores == [os.sched_getaffinity(0)])
 @pytest.mark.skipif(
     not hasattr(os, "sched_getaffinity") or len(os.sched_getaffinity(0)) < 2, reason="nothing to be bound to"
 )
-def test_helper_that_a_bound_thread_started_runs_where_the_main_thread_may():
+def test_helper_started_by_a_pinned_thread_gets_the_main_threads_affinity():
     done = subprocess.run([sys.executable, "-c", BOUND], capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stdout, done.stderr) == (0, "True\n", "")

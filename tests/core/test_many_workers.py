@@ -1,4 +1,4 @@
-"""The work for a round grows in proportion to its workers. It is counted in lines of Python, not timed."""
+"""The cost of a round is linear in the number of workers. The tests count executed Python lines instead of time."""
 
 import collections
 import random
@@ -74,7 +74,7 @@ def test_run_for_all_workers_after_half_have_left_is_linear():
 
 
 @pytest.mark.parametrize("how", ["one by one", "all others"])
-def test_closing_the_handles_of_a_round_is_linear(how):
+def test_closing_all_handles_of_an_accumulator_is_linear(how):
     def prepare(number):
         round_ = Round(1)
         handles = sorted((round_.open() for _ in range(number)), key=list_position(round_))
@@ -86,7 +86,7 @@ def test_closing_the_handles_of_a_round_is_linear(how):
 
 
 def list_position(round_):
-    """The worst order for a search for an open handle."""
+    """Return a sort key that gives the worst-case order for a search for an open handle."""
     return lambda handle: list(round_._handles).index(handle)
 
 
@@ -109,7 +109,7 @@ def test_releasing_a_handle_for_each_worker_of_a_session_is_linear():
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_largest_quorum_follows_any_sequence_of_changes(seed):
+def test_largest_possible_quorum_is_correct_after_random_operations(seed):
     acc, draw = bounded(4, 2), random.Random(seed)
     workers = {name: acc.worker(name) for name in range(4)}
     accepted = collections.Counter()

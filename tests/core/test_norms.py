@@ -1,4 +1,4 @@
-"""Norms of and clipping on what a take returns."""
+"""Norms and clipping of the gradients that `take_grad` returns."""
 
 import copy
 import math
@@ -25,7 +25,7 @@ def group_gradient(**members):
 
 
 def norm_by_fractions(values):
-    """Return the norm with integers of any size: no overflow, no rounding but the last."""
+    """Return the norm, computed with arbitrary-precision integers so that only the final result is rounded."""
     numbers = np.asarray(values).reshape(-1)
     parts = [*numbers.real.tolist(), *numbers.imag.tolist()] if numbers.dtype.kind == "c" else numbers.tolist()
     ratios = [float(part).as_integer_ratio() for part in parts]
@@ -34,11 +34,11 @@ def norm_by_fractions(values):
     return math.isqrt(total << 2400) / (common << 1200)
 
 
-# The norm
+# Norms
 
 
 @pytest.mark.parametrize("dtype", [*FLOATING, "int32", "int64"])
-def test_norm_of_every_dtype_is_that_of_exact_arithmetic(dtype):
+def test_norm_matches_exact_arithmetic_for_every_dtype(dtype):
     rng = np.random.default_rng(0)
     values = (rng.standard_normal((300, 7)) * 100).astype(np.dtype(dtype))
     if values.dtype.kind == "c":
@@ -47,7 +47,7 @@ def test_norm_of_every_dtype_is_that_of_exact_arithmetic(dtype):
     assert gradient(values, dtype).norm() == pytest.approx(exact, rel=1e-14)
 
 
-def test_norm_of_more_values_than_are_looked_at_at_once():
+def test_norm_is_correct_across_several_chunks():
     assert gradient(np.full((200_000, 2), 3.0)).norm() == pytest.approx(3 * math.sqrt(400_000), rel=1e-14)
 
 
@@ -56,14 +56,14 @@ def test_norm_of_more_values_than_are_looked_at_at_once():
     [(3e38, "float32"), (1e-45, "float32"), (3e38, ml_dtypes.bfloat16), (6e4, "float16"), (1e300, "float64"),
      (5e-324, "float64"), (1e-200, "float64"), (3e38 + 3e38j, "complex64"), (1e300 - 1e300j, "complex128")],
 )  # fmt: skip
-def test_norm_neither_overflows_nor_underflows_on_the_way(value, dtype):
+def test_norm_has_no_intermediate_overflow_or_underflow(value, dtype):
     values = np.full((4, 3), value, dtype)
     wide = values.astype(np.complex128 if values.dtype.kind == "c" else np.float64)
     assert gradient(values, dtype).norm() == pytest.approx(norm_by_fractions(wide), rel=1e-12)
     assert gq.GroupGradient({"a": gradient(values, dtype)}, 1, 0, ()).norm() == gradient(values, dtype).norm()
 
 
-def test_norm_that_itself_passes_float64_is_infinite_and_still_clips_to_finite_values():
+def test_norm_above_float64_range_is_infinite_but_clipping_stays_finite():
     huge = gradient(np.full((4, 1), 1.5e308), "float64")
     assert huge.norm() == math.inf
     assert huge.is_finite()
@@ -75,7 +75,7 @@ def test_norm_that_itself_passes_float64_is_infinite_and_still_clips_to_finite_v
 
 
 @pytest.mark.parametrize("values", [[[np.nan], [np.inf]], [[np.inf], [np.nan]], [[1.0], [np.nan]]])
-def test_norm_is_nan_if_a_value_is_and_else_infinite_if_a_value_is(values):
+def test_norm_propagates_nan_and_otherwise_infinity(values):
     assert math.isnan(gradient(values).norm())
     assert math.isnan(group_gradient(a=gradient([[np.inf]]), b=gradient(values)).norm())
     assert gradient([[1.0], [-np.inf]]).norm() == math.inf
@@ -89,7 +89,7 @@ def test_norm_of_no_rows_and_of_zeros_is_zero():
     assert group_gradient(a=gradient(np.zeros((0, 3)))).norm() == 0
 
 
-def test_norm_of_rows_of_one_element_and_of_rows_of_several_dims():
+def test_norms_support_scalar_and_multidimensional_rows():
     assert gradient([3.0, 4.0]).norm() == 5.0
     assert gradient(np.ones((2, 2, 2, 2))).norm() == 4.0
     np.testing.assert_array_equal(gradient([3.0, -4.0]).row_norms(), [3.0, 4.0])
@@ -97,7 +97,7 @@ def test_norm_of_rows_of_one_element_and_of_rows_of_several_dims():
 
 
 @pytest.mark.parametrize("dtype", FLOATING)
-def test_row_norms_are_the_norms_of_the_rows(dtype):
+def test_row_norms_match_the_norm_of_each_row(dtype):
     values = np.random.default_rng(1).standard_normal((50, 5)).astype(np.dtype(dtype))
     expected = [gradient(values[i : i + 1], dtype).norm() for i in range(50)]
     found = gradient(values, dtype).row_norms()
@@ -106,29 +106,29 @@ def test_row_norms_are_the_norms_of_the_rows(dtype):
 
 
 @pytest.mark.parametrize("size", [1e-200, 1e200])
-def test_row_norms_neither_overflow_nor_underflow_on_the_way(size):
+def test_row_norms_have_no_intermediate_overflow_or_underflow(size):
     rows = gradient([[3 * size, 4 * size], [0.0, 0.0], [0.6, 0.8]], "float64")
     np.testing.assert_allclose(rows.row_norms(), [5 * size, 0.0, 1.0], rtol=1e-14)
     clipped = rows.clip_rows_by_norm(min(size, 1.0))
     np.testing.assert_allclose(clipped.row_norms(), [min(size, 1.0), 0.0, min(size, 1.0)], rtol=1e-14)
 
 
-def test_global_norm_is_that_of_all_members_together():
+def test_global_norm_combines_all_members():
     members = group_gradient(a=gradient([[1.0, 2.0]]), b=np.float32([2.0]), c=np.float64(4.0).reshape(()))
     assert members.norm() == 5.0
 
 
-def test_global_norm_of_members_of_very_different_size_is_that_of_the_largest():
+def test_global_norm_handles_members_of_very_different_magnitudes():
     members = group_gradient(a=gradient([[1e300]], "float64"), b=gradient([[1e-300]], "float64"))
     assert members.norm() == 1e300
 
 
-# Finite
+# Finiteness
 
 
 @pytest.mark.parametrize("dtype", FLOATING)
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
-def test_is_finite_sees_one_bad_value(dtype, bad):
+def test_is_finite_detects_a_single_nan_or_infinity(dtype, bad):
     values = np.ones((40_000, 3), np.dtype(dtype))
     assert gradient(values, dtype).is_finite()
     assert group_gradient(a=gradient(values, dtype), b=values).is_finite()
@@ -137,7 +137,7 @@ def test_is_finite_sees_one_bad_value(dtype, bad):
     assert not group_gradient(a=gradient([[1.0]]), b=values).is_finite()
 
 
-def test_is_finite_of_integers_is_true():
+def test_is_finite_is_true_for_integers():
     assert gradient([[2**62]], "int64").is_finite()
 
 
@@ -172,13 +172,13 @@ def test_clip_to_zero_gives_zeros():
     assert not gradient([[0.0]]).clip_by_norm(0).values.any()
 
 
-def test_bound_beyond_all_floats_clips_nothing():
+def test_bound_above_the_float_range_clips_nothing():
     before = gradient([[3e38], [1.0]])
     for after in (before.clip_by_norm(10**400), before.clip_rows_by_norm(10**400)):
         assert after.values.tobytes() == before.values.tobytes()
 
 
-def test_clip_returns_a_new_gradient_that_shares_nothing_and_leaves_the_old_one():
+def test_clip_returns_a_copy_and_leaves_the_original_unchanged():
     for bound in (1.0, 100.0):
         before = gradient([[3.0], [4.0]])
         for after in (before.clip_by_norm(bound), before.clip_rows_by_norm(bound)):
@@ -199,7 +199,7 @@ def test_clip_rows_touches_only_the_rows_above_the_bound():
     np.testing.assert_allclose(clipped.values[1], [0.6, 0.8], rtol=1e-6)
 
 
-def test_clip_rows_of_more_rows_than_are_looked_at_at_once():
+def test_clip_rows_is_correct_across_several_chunks():
     values = np.ones((70_000, 2), np.float32)
     values[::7] = 0.1
     clipped = gradient(values).clip_rows_by_norm(1.0).values
@@ -207,12 +207,12 @@ def test_clip_rows_of_more_rows_than_are_looked_at_at_once():
     np.testing.assert_allclose(clipped[1::7], math.sqrt(0.5), rtol=1e-6)
 
 
-def test_clip_rows_of_no_rows_and_of_empty_rows():
+def test_clip_rows_supports_zero_rows_and_zero_width():
     assert gradient(np.zeros((0, 3))).clip_rows_by_norm(1.0).values.shape == (0, 3)
     assert gradient(np.zeros((2, 0))).clip_rows_by_norm(1.0).values.shape == (2, 0)
 
 
-def test_clip_of_what_is_not_finite_is_nan_and_cannot_pass_unseen():
+def test_clip_of_a_nonfinite_gradient_gives_nan():
     for bad in (np.nan, np.inf):
         assert np.isnan(gradient([[bad], [0.0]]).clip_by_norm(1.0).values).all()
         members = group_gradient(a=gradient([[1.0]]), b=np.float32([bad, 0.0])).clip_by_norm(1.0)
@@ -246,19 +246,19 @@ def test_clip_of_a_group_agrees_with_the_global_norm_of_numpy():
 
 
 @pytest.mark.parametrize("bound", [-1, -0.5, math.nan, np.float32(-1)])
-def test_clip_rejects_a_bound_that_cannot_be(bound):
+def test_clip_rejects_a_negative_or_nan_bound(bound):
     for clip in (gradient([[1.0]]).clip_by_norm, gradient([[1.0]]).clip_rows_by_norm, group_gradient().clip_by_norm):
         with pytest.raises(gq.InvalidArgumentError, match="max_norm: expected 0 or more"):
             clip(bound)
 
 
 @pytest.mark.parametrize("bound", ["1", None, True, 1j, [1.0]])
-def test_clip_rejects_a_bound_that_is_no_number(bound):
+def test_clip_rejects_a_bound_that_is_not_a_real_number(bound):
     with pytest.raises(gq.InvalidDTypeError, match="max_norm: expected a number"):
         gradient([[1.0]]).clip_by_norm(bound)
 
 
-def test_clip_rejects_integers_as_a_scaled_integer_is_none():
+def test_clip_rejects_integer_gradients():
     for clip in (
         gradient([[1]], "int64").clip_by_norm,
         gradient([[1]], "int32").clip_rows_by_norm,
@@ -282,11 +282,11 @@ def taken():
         return acc.take_grad(1)
 
 
-def test_shape_when_read_during_its_first_read_expect_one_array_for_both(monkeypatch):
+def test_reentrant_first_reads_of_shape_return_the_same_array(monkeypatch):
     gradient, inner = taken(), []
     make_array = np.array
 
-    def array(*args):  # another thread, or a handler, comes in when the first reader makes the array
+    def array(*args):  # Simulate a thread or signal handler that reads `shape` during the first read.
         if not inner:
             inner.append(None)
             inner[0] = gradient.shape
@@ -299,24 +299,24 @@ def test_shape_when_read_during_its_first_read_expect_one_array_for_both(monkeyp
 
 
 @pytest.mark.parametrize("copied", [copy.copy, copy.deepcopy, lambda gradient: pickle.loads(pickle.dumps(gradient))])
-def test_shape_when_copied_before_it_was_read_expect_the_same(copied):
+def test_copy_keeps_the_shape_before_its_first_read(copied):
     gradient = taken()
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # of NumPy 2.5
-        gradient.values.shape = (2, 6)  # its owner may; the shape is that of the round all the same
+        warnings.simplefilter("ignore", DeprecationWarning)  # NumPy 2.5 deprecates assigning to `shape`.
+        gradient.values.shape = (2, 6)  # The caller may reshape the values. That must not change `gradient.shape`.
     twin = copied(gradient)
     assert twin.shape.dtype == np.int64
     np.testing.assert_array_equal(twin.shape, [-1, 2, 3])
     np.testing.assert_array_equal(twin[2], gradient.as_indexed_slices().dense_shape)
 
 
-def test_shape_when_written_expect_what_was_written():
+def test_shape_can_be_assigned():
     gradient = taken()
     gradient.shape = np.array([7, 2, 3])
     np.testing.assert_array_equal(gradient.shape, [7, 2, 3])
 
 
-def test_a_gradient_matches_a_pattern_as_it_unpacks():
+def test_gradient_supports_positional_pattern_matching():
     match gradient([[1.0, 2.0]]):
         case gq.SparseGradient(indices, values, shape):
             assert (indices.tolist(), values.tolist(), shape.tolist()) == ([0], [[1.0, 2.0]], [-1, 2])
@@ -324,7 +324,7 @@ def test_a_gradient_matches_a_pattern_as_it_unpacks():
             raise AssertionError("no match")
 
 
-def test_a_copy_of_a_receipt_watches_the_borrowed_array_too():
+def test_copied_receipt_tracks_the_release_of_the_borrowed_array():
     with gq.SparseConditionalAccumulator("float32", (5, 1)) as acc:
         receipt = acc.apply_grad(np.array([1]), np.ones((1, 1), np.float32), copy=False)
         copies = copy.copy(receipt), copy.deepcopy(receipt)

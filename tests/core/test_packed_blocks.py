@@ -1,4 +1,4 @@
-"""A block written to memory, and memory read as one: the layout is that of `parts.py`, and nothing said is believed."""
+"""Packing blocks into memory and reading them back. The layout is that of `parts.py`, and all input is untrusted."""
 
 import weakref
 
@@ -22,7 +22,7 @@ DTYPES = [np.dtype(name) for name in ("float32", "float64", "complex64", "int64"
 NARROW = [np.dtype("float16"), np.dtype(ml_dtypes.bfloat16)]
 ROWS = 100
 TERMS = (ROWS, 1.0, False, False)
-"""Of a block: the rows of the table, the weight, and neither lent nor looked at for NaN."""
+"""The trailing arguments for a block: the table's row count, the weight, `lend` and `check_finite`."""
 
 
 def reducer(dtype):
@@ -31,7 +31,7 @@ def reducer(dtype):
 
 
 def packed(ids, values):
-    """Return a gradient in memory, written as one that is not plain is."""
+    """Return a gradient serialized to memory by the general path, which handles gradients that miss the fast path."""
     gradient, _ = check_sparse(gq.SparseSpec(values.dtype, None, "SUM"), "", ids, values)
     _, arrays, num_bytes = gradient_parts([gradient])
     memory = np.zeros(num_bytes, np.uint8)
@@ -46,7 +46,7 @@ VALUES = np.arange(30, dtype=np.float32).reshape(5, 2, 3)
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 @pytest.mark.parametrize("ids", [[7], [1, 2, 3], list(range(9)), [3, 1, 2], [5, 1, 5, 0]], ids=repr)
 @pytest.mark.parametrize("row_shape", [(), (3,), (2, 2), (0,)])
-def test_packed_block_lies_as_the_arrays_of_a_gradient_do(dtype, ids, row_shape):
+def test_packed_block_has_the_layout_of_a_serialized_gradient(dtype, ids, row_shape):
     values = np.arange(1, 1 + len(ids) * int(np.prod(row_shape))).reshape(len(ids), *row_shape).astype(dtype)
     made = reducer(dtype)
     block = made.plain_block(np.array(ids), values, row_shape, *TERMS)
@@ -66,8 +66,8 @@ def test_packed_block_lies_as_the_arrays_of_a_gradient_do(dtype, ids, row_shape)
 
 @pytest.mark.parametrize("shift", [0, 8], ids=["at a cache line", "elsewhere"])
 @pytest.mark.parametrize("num_rows", [4096, 4099])
-def test_large_block_is_packed_whole_and_nothing_beside_it_is_written(num_rows, shift):
-    """It is written around the caches, line by line, and what is left over as usual."""
+def test_large_block_is_packed_completely_without_out_of_bounds_writes(num_rows, shift):
+    """Whole cache lines are written with non-temporal stores, and the remainder with ordinary ones."""
     ids, values = np.arange(num_rows), np.random.default_rng(0).random((num_rows, 33), np.float32)
     made = reducer(values.dtype)
     block = made.plain_block(ids, values, (33,), num_rows, 1.0, True, False)
@@ -81,7 +81,7 @@ def test_large_block_is_packed_whole_and_nothing_beside_it_is_written(num_rows, 
 
 @pytest.mark.parametrize("dtype", DTYPES + NARROW, ids=str)
 @pytest.mark.parametrize("order", [[0, 1, 2], [2, 0, 1], [1, 0, 1]], ids=repr)
-def test_arrays_in_memory_make_the_block_that_they_make_themselves(dtype, order):
+def test_block_from_packed_memory_matches_a_block_from_arrays(dtype, order):
     ids, values = IDS[order], VALUES[order].astype(dtype)
     made = reducer(dtype)
     expected = made.merge([made.block(ids, values)], (2, 3), 1)
@@ -91,7 +91,7 @@ def test_arrays_in_memory_make_the_block_that_they_make_themselves(dtype, order)
 
 
 @pytest.mark.parametrize("order", [[0, 1, 2, 3, 4], [4, 0, 3, 1, 2]], ids=["ascending", "not ascending"])
-def test_copied_block_is_what_memory_held_then(order):
+def test_copied_block_is_unaffected_by_later_writes_to_the_memory(order):
     memory = packed(IDS[order], VALUES[order])
     made = reducer(VALUES.dtype)
     block = made.packed_block(memory, 5, (2, 3), *TERMS)
@@ -102,7 +102,7 @@ def test_copied_block_is_what_memory_held_then(order):
 
 
 def test_borrowed_block_keeps_the_memory_alive():
-    memory = packed(IDS, VALUES)[:]  # a view, so that the array itself can be watched
+    memory = packed(IDS, VALUES)[:]  # A view, so that a weak reference can track this very array.
     died = []
     watch = weakref.ref(memory, died.append)
     block = reducer(VALUES.dtype).packed_block(memory, 5, (2, 3), ROWS, 1.0, True, False)
@@ -125,19 +125,19 @@ def test_borrowed_block_keeps_the_memory_alive():
         pytest.param(1, (2**62 + 1, 4), id="a row whose size wraps around to 4"),
     ],
 )
-def test_what_is_not_there_is_not_read(num_rows, row_shape):
+def test_packed_block_returns_none_for_sizes_that_do_not_fit_the_memory(num_rows, row_shape):
     assert reducer(VALUES.dtype).packed_block(packed(IDS, VALUES), num_rows, row_shape, *TERMS) is None
 
 
 @pytest.mark.parametrize("wrong", [-1, ROWS, 2**63 - 1, -(2**63)])
 @pytest.mark.parametrize("place", [0, 2, 4])
-def test_ids_beyond_the_table_make_no_block(wrong, place):
+def test_packed_block_returns_none_for_out_of_range_ids(wrong, place):
     memory = packed(IDS, VALUES)
     memory[: IDS.nbytes].view(np.int64)[place] = wrong
     assert reducer(VALUES.dtype).packed_block(memory, 5, (2, 3), *TERMS) is None
 
 
-def test_unaligned_memory_goes_the_long_way():
+def test_packed_block_returns_none_for_unaligned_memory():
     memory = packed(IDS, VALUES)
     shifted = np.zeros(len(memory) + 1, np.uint8)[1:]
     shifted[:] = memory
@@ -145,8 +145,8 @@ def test_unaligned_memory_goes_the_long_way():
 
 
 @pytest.mark.parametrize("shift", [1, 8, 16])
-def test_large_block_is_packed_wherever_memory_begins(shift):
-    ids, values = np.arange(2**10), np.ones((2**10, 2**10), np.float32)  # 4 MiB are written around the caches
+def test_large_block_is_packed_at_any_alignment(shift):
+    ids, values = np.arange(2**10), np.ones((2**10, 2**10), np.float32)  # A write of 4 MiB bypasses the CPU caches.
     made = reducer(values.dtype)
     block = made.block(ids, values)
     memory = np.zeros(block.packed_bytes + 128, np.uint8)

@@ -1,4 +1,4 @@
-"""The kernels of the row optimizers: their formulas, and the same bits whatever the engine, processor or threads."""
+"""The row optimizer kernels follow their formulas, and are bitwise identical for any engine, CPU or thread count."""
 
 import contextlib
 
@@ -17,7 +17,7 @@ UPDATES = {
 
 
 def arrays_for(rule, num_rows, width, dtype):
-    """Return a table and its state, the same at each call."""
+    """Return a table and its optimizer state, with the same values on every call."""
     rng = np.random.default_rng(0)
     widths = {"sgd": [], "adagrad": [width], "rowwise_adagrad": [1], "adam": [width, width]}[rule]
     return [rng.random((num_rows, size)).astype(dtype) for size in (width, *widths)]
@@ -39,7 +39,7 @@ def stepped(engine, rule, shape, dtype, indices, values, num_threads=1):
     ],
     ids=UPDATES,
 )
-def test_rule_steps_the_touched_row_by_the_sum_of_its_repeats(engine, update, state, expected_row, expected_state):
+def test_update_follows_the_formula_and_sums_duplicate_ids(engine, update, state, expected_row, expected_state):
     table, arrays = np.array([[10.0, 20.0]] * 2), tuple(np.array([row] * 2) for row in state)
     get_engine(engine).update_rows(update, table, arrays, np.array([1, 1]), np.array([[1.0, -1.0], [2.0, -3.0]]))
     np.testing.assert_allclose(table, [[10.0, 20.0], expected_row], rtol=1e-15)
@@ -111,7 +111,7 @@ def read_only(array):
     ],
     ids=lambda wrong: next(iter(wrong)),
 )
-def test_native_kernels_reject_arrays_that_do_not_fit(wrong):
+def test_native_kernels_reject_mismatched_or_read_only_arrays(wrong):
     pytest.importorskip("gradquorum._native", exc_type=ImportError)
     right = {"table": np.ones((5, 3)), "state": (np.ones((5, 3)),), "indices": np.arange(2), "values": np.ones((2, 3))}
     arguments = right | wrong
@@ -122,7 +122,7 @@ def test_native_kernels_reject_arrays_that_do_not_fit(wrong):
 
 @pytest.mark.parametrize("rule", [*UPDATES, "lion"])
 @pytest.mark.parametrize("rule_of_state", UPDATES)
-def test_step_of_no_rows_tells_whether_the_state_fits_the_rule(engine, rule, rule_of_state):
+def test_empty_update_still_validates_the_rule_and_its_state(engine, rule, rule_of_state):
     table, *state = arrays_for(rule_of_state, 0, 3, "float32")
     refusal = pytest.raises((TypeError, ValueError), match=r"state|rule")
     with contextlib.nullcontext() if rule == rule_of_state else refusal:

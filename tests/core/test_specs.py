@@ -1,4 +1,4 @@
-"""Specs and options: values that do not change, compare by what they say, and travel."""
+"""Specs and options are immutable, compare by value, and can be copied and pickled."""
 
 import copy
 import pickle
@@ -18,17 +18,17 @@ def travelled(value):
 
 
 @pytest.mark.parametrize("spec", SPECS, ids=repr)
-def test_spec_travels_and_compares_by_what_it_says(spec):
+def test_spec_copies_pickles_and_compares_by_value(spec):
     assert all(other == spec and hash(other) == hash(spec) for other in travelled(spec))
     assert spec != gq.SparseSpec("float64", (None, 3), "SUM")
     assert spec != (spec.dtype, spec.shape, spec.reduction_type)
 
 
-def test_sparse_and_dense_specs_of_the_same_words_differ():
+def test_sparse_and_dense_specs_with_the_same_arguments_differ():
     assert gq.SparseSpec("float32", (3,)) != gq.DenseSpec("float32", (3,))
 
 
-def test_spec_does_not_change():
+def test_spec_is_immutable():
     spec = gq.SparseSpec("float32", (5, 1))
     for name in ("dtype", "shape", "reduction_type", "other"):
         with pytest.raises(AttributeError, match="is immutable"):
@@ -38,18 +38,18 @@ def test_spec_does_not_change():
     assert spec == gq.SparseSpec("float32", (5, 1))
 
 
-def test_options_travel():
+def test_options_can_be_copied_and_pickled():
     options = Options(order="worker", max_bytes=5, accumulate_dtype="float64")
     assert all(type(other) is Options and other == options for other in travelled(options))
 
 
-def test_round_spec_travels():
+def test_round_spec_can_be_copied_and_pickled():
     spec = RoundSpec("AccumulatorGroup", dict(zip("abc", SPECS, strict=True)), Options())
     for other in travelled(spec):
         assert other == spec
         assert other.describe() == spec.describe()
 
 
-def test_target_on_ray_travels():
+def test_ray_target_can_be_copied_and_pickled():
     target = Target(3, {"num_cpus": 1}, "detached", bounds=[5, 9])
     assert [repr(other) for other in travelled(target)] == [repr(target)] * len(travelled(target))

@@ -1,4 +1,4 @@
-"""The times of `stats()` and of the report, on a clock that the test sets."""
+"""The timings in `stats()` and in the report, tested with a fake clock."""
 
 import types
 
@@ -42,10 +42,10 @@ def test_delay_counts_from_the_publication_of_the_gradients_own_step(acc, clock)
     clock.now += 1
     send(acc, "fast", 1)
     acc.take_grad(1)
-    clock.now += 10  # the update
+    clock.now += 10  # The chief's update takes this long.
     acc.publish()
     clock.now += 1
-    acc.publish()  # the same step again
+    acc.publish()  # This publishes the same step again.
     send(acc, "fast", 2)
     send(acc, "slow", 1)
     clock.now += 3
@@ -71,7 +71,7 @@ def test_delay_begins_no_earlier_than_the_worker_joined(acc, clock):
     assert acc.stats().workers["a"].median_delay == 2
 
 
-def test_straggler_is_the_slowest_also_if_no_gradient_names_its_step(acc, clock):
+def test_straggler_ranks_slowest_without_local_steps(acc, clock):
     for step in range(30):
         clock.now += 0.01
         if step % 10 == 0:
@@ -83,7 +83,7 @@ def test_straggler_is_the_slowest_also_if_no_gradient_names_its_step(acc, clock)
     assert (slow.name, slow.median_delay, fast.median_delay) == ("slow", pytest.approx(0.19), pytest.approx(0.02))
 
 
-def test_worker_that_has_left_ranks_last_and_is_not_silent_for_its_absence(acc, clock):
+def test_departed_worker_ranks_last_and_its_absence_is_not_overdue_time(acc, clock):
     gone = acc.worker("gone")
     clock.now += 0.1
     send(acc, "here", 1)
@@ -100,7 +100,7 @@ def test_worker_that_has_left_ranks_last_and_is_not_silent_for_its_absence(acc, 
     assert (back.overdue, back.median_delay) == (0.25, pytest.approx(0.5))
 
 
-def test_timeline_reaches_to_the_present_while_a_worker_hangs(acc, clock):
+def test_timeline_extends_to_the_present_while_a_worker_hangs(acc, clock):
     acc.worker("hung")
     enqueue(acc, clock, 2)
     clock.now += 1
@@ -109,7 +109,7 @@ def test_timeline_reaches_to_the_present_while_a_worker_hangs(acc, clock):
     assert timeline.window_of(round_of(acc).recording(), acc.stats()) == (100, 161)
 
 
-def test_percentiles_are_those_of_the_last_64_gradients(acc, clock):
+def test_percentiles_cover_the_last_64_gradients(acc, clock):
     for delay in [1000] * 70 + list(range(1, 65)):
         clock.now += delay
         send(acc, "a")
@@ -118,7 +118,7 @@ def test_percentiles_are_those_of_the_last_64_gradients(acc, clock):
     assert (worker.accepted, worker.median_delay, worker.p95_delay) == (134, 32, 61)
 
 
-def test_worker_that_is_hundreds_of_steps_late_has_its_whole_delay(acc, clock):
+def test_full_delay_is_reported_for_a_worker_hundreds_of_steps_late(acc, clock):
     acc.worker("slow")
     for _ in range(3):
         step = acc.global_step
@@ -131,7 +131,7 @@ def test_worker_that_is_hundreds_of_steps_late_has_its_whole_delay(acc, clock):
     assert (slowest.name, slowest.stale, slowest.median_delay) == ("slow", 3, 300)
 
 
-def test_phases_of_a_step_include_the_takes_that_timed_out_before(acc, clock):
+def test_step_phases_include_earlier_takes_that_timed_out(acc, clock):
     round_ = round_of(acc)
     ticket = enqueue(acc, clock, 1)
     clock.now += 1
@@ -147,7 +147,7 @@ def test_phases_of_a_step_include_the_takes_that_timed_out_before(acc, clock):
     assert (stats.num_takes, stats.wait_seconds, stats.merge_seconds, stats.update_seconds) == (1, 3, 4, 8)
 
 
-def test_update_that_ends_after_its_publication_counts_until_then(acc, clock):
+def test_update_time_includes_work_after_the_publication(acc, clock):
     send(acc, None)
     acc.take_grad(1)
     acc.publish()
@@ -158,7 +158,7 @@ def test_update_that_ends_after_its_publication_counts_until_then(acc, clock):
     assert (acc.stats().update_seconds, acc.stats().slowest.median_delay) == (4, 1)
 
 
-def test_totals_include_the_takes_that_are_no_longer_recent(acc, clock):
+def test_totals_include_takes_evicted_from_the_history(acc, clock):
     for _ in range(600):
         ticket = enqueue(acc, clock, 1)
         clock.now += 1
@@ -197,7 +197,7 @@ def test_worker_that_hangs_is_the_slowest_until_it_leaves(acc, clock, has_sent):
     assert acc.stats().slowest.name == "busy"
 
 
-def test_worker_that_a_take_waits_for_is_the_slowest_but_nobody_is_silent_after_training(acc, clock):
+def test_worker_is_overdue_only_while_a_take_waits_for_it(acc, clock):
     send(acc, "hung")
     clock.now += 0.5
     send(acc, "done")
@@ -210,7 +210,7 @@ def test_worker_that_a_take_waits_for_is_the_slowest_but_nobody_is_silent_after_
     assert [(worker.name, worker.overdue) for worker in acc.stats().ranking] == [("hung", 120), ("done", 0)]
 
 
-def test_timeline_has_what_each_worker_and_the_chief_did_when(acc, clock):
+def test_timeline_shows_the_phases_of_each_worker_and_the_chief(acc, clock):
     acc.worker("slow")
     for step in (1, 2):
         clock.now += 1
@@ -234,7 +234,7 @@ def test_timeline_has_what_each_worker_and_the_chief_did_when(acc, clock):
     assert timeline.window_of(recording, acc.stats()) == (100, 122)
 
 
-def test_timeline_begins_where_every_lane_is_known(acc, clock):
+def test_timeline_starts_where_every_lane_has_history(acc, clock):
     acc.worker("slow")
     for _ in range(100):
         clock.now += 1
@@ -244,7 +244,7 @@ def test_timeline_begins_where_every_lane_is_known(acc, clock):
     assert timeline.window_of(round_of(acc).recording(), acc.stats()) == (137, 200)
 
 
-def test_endless_names_are_forgotten_but_not_their_gradients_nor_a_worker_that_continues(acc, clock, monkeypatch):
+def test_old_worker_names_are_evicted_but_totals_and_active_workers_are_kept(acc, clock, monkeypatch):
     monkeypatch.setattr(activity, "MAX_WORKERS", 16)
     for name in range(200):
         clock.now += 1

@@ -1,4 +1,4 @@
-"""What other threads do meanwhile: they write to the arrays, empty the lists, call the same, drop what is used."""
+"""Concurrent fuzz cases: other threads modify arrays and lists, make the same calls, and drop objects in use."""
 
 import gc
 import threading
@@ -15,7 +15,7 @@ SECONDS = 60.0
 
 
 class Meddler:
-    """A thread that does something over and over while the block runs."""
+    """A context manager that repeats an action in a background thread."""
 
     def __init__(self, action):
         self._action = action
@@ -37,7 +37,7 @@ class Meddler:
 
 
 def in_threads(fuzz, work, count):
-    """Run `work(number)` in threads; raise what one of them raised."""
+    """Run `work(number)` in `count` threads, and re-raise the first error."""
     errors = []
 
     def run(number):
@@ -61,9 +61,9 @@ def _check_ascending(indices):
 
 
 def mutated(fuzz, rng):
-    """Ids, values and lists change while they are read.
+    """Modify ids, values and lists while the engine reads them.
 
-    Ids that nobody gave may come of it, as a copy may go byte by byte; but they are in order and were checked.
+    A torn copy can produce ids that nobody passed. Those ids must still be sorted and validated.
     """
     n = int(rng.integers(2, 3000))
     forms = np.arange(n), rng.integers(0, 2**62, n), rng.integers(0, 5, n), -np.arange(n)
@@ -95,7 +95,7 @@ def mutated(fuzz, rng):
             fuzz.inside(native.compact, blocks)
             fuzz.inside(native.distinct_bytes, blocks)
         with gq.SparseConditionalAccumulator("float32", (2**62, *values.shape[1:]), engine="native") as acc:
-            for _ in range(6):  # negative ids are refused, if they are seen
+            for _ in range(6):  # A call raises if it happens to see the negative ids.
                 fuzz.call(acc.apply_grad, indices, values, local_step=None, copy=one_in(rng, 2))
             taken, _ = fuzz.call(acc.take_grad, 1, timeout=0)
     if taken is not None:
@@ -104,7 +104,7 @@ def mutated(fuzz, rng):
 
 
 def together(fuzz, rng):
-    """Several threads merge, compact and drop the same blocks; all get the same bits."""
+    """Merge, compact and drop the same blocks in several threads. All results must be bitwise identical."""
     made, width = Made(rng, "sparse"), int(rng.integers(1, 9))
     n = pick(rng, [10, 300, 9000])
     sources = []
@@ -133,7 +133,7 @@ def together(fuzz, rng):
 
 
 def _accumulated_together(fuzz, rng):
-    """Threads apply, take and close: every accepted gradient is delivered or discarded, once."""
+    """Apply, take and close in several threads. Each accepted gradient must be delivered or discarded exactly once."""
     acc = gq.SparseConditionalAccumulator("float64", (50, 3), reduction_type="SUM", engine="native")
     accepted, delivered, late = [], [], []
     closes = one_in(rng, 2)
@@ -163,7 +163,7 @@ def _accumulated_together(fuzz, rng):
 
 
 def dropped(fuzz, rng):
-    """Lent arrays outlive their owners' interest in them; results outlive everything."""
+    """Check that borrowed arrays outlive the caller's references, and that results outlive their inputs."""
     made, width = Made(rng, "sparse"), int(rng.integers(1, 40))
     blocks, twins, results = [], [], []
     for _ in range(int(rng.integers(1, 6))):
@@ -174,7 +174,7 @@ def dropped(fuzz, rng):
         block, error = fuzz.inside(made.native.block, indices, made.crossing(values), weight, True, False)
         check(error is None and block.lent, "lent block", error)
         try:
-            values.resize((len(values) + 1, width))  # NumPy must see that somebody reads it
+            values.resize((len(values) + 1, width))  # NumPy must see that the block still references the array.
         except ValueError:
             pass
         else:
@@ -204,4 +204,4 @@ def dropped(fuzz, rng):
     again, _ = fuzz.inside(made.native.merge, [held], (width,), len(twins))
     del held, made
     check(same_bits(again[0], expected[0]), "ids after a compaction")
-    threading.Thread(target=merged.__len__).start()  # the last reference may go in another thread
+    threading.Thread(target=merged.__len__).start()  # The last reference may be dropped in another thread.

@@ -1,9 +1,9 @@
-"""Throws arguments of all kinds at the library and its native module: a right result or a proper error, nothing else.
+"""Fuzzes the library and its native module. Every call must return a correct result or raise an expected error.
 
-Run by test_boundary.py in a process of its own, because what it looks for may end the process. By hand:
+test_boundary.py runs this in a subprocess, because a bug may crash the process. To run it by hand:
 
     python -m tests.fuzz.boundary --seed 7 --calls 1000000      # a long run
-    python -m tests.fuzz.boundary --seed 7 --only 1234          # one case of it again
+    python -m tests.fuzz.boundary --seed 7 --only 1234          # repeat one case of that run
 """
 
 import argparse
@@ -23,28 +23,28 @@ import gradquorum as gq
 from tests.fuzz.hostile import HostileError
 
 PROPER = (gq.GradQuorumError, TypeError, ValueError, HostileError)
-"""What a call of a public method may raise."""
+"""The exceptions that a public method may raise."""
 PROPER_INSIDE = (*PROPER, MemoryError, OverflowError)
-"""What a call of the native module may raise."""
+"""The exceptions that the native module may raise."""
 
 
 class Wrong(Exception):
-    """A wrong answer."""
+    """Raised when the library returns a wrong result."""
 
 
 class Fuzz:
-    """Counts calls and lets them raise what they may."""
+    """Counts calls, and catches the exceptions that they are allowed to raise."""
 
     def __init__(self):
         self.calls = 0
         self.results = 0
 
     def call(self, function, *args, **kwargs):
-        """Return `(result, None)` or `(None, error)` of a public call."""
+        """Call a public function, and return `(result, None)` or `(None, error)`."""
         return self._call(PROPER, function, args, kwargs)
 
     def inside(self, function, *args, **kwargs):
-        """The same for a call of the native module."""
+        """Call a function of the native module, and return `(result, None)` or `(None, error)`."""
         return self._call(PROPER_INSIDE, function, args, kwargs)
 
     def _call(self, proper, function, args, kwargs):
@@ -88,7 +88,7 @@ def main():
     options = parser.parse_args()
     faulthandler.enable()
     logging.getLogger("gradquorum").setLevel(logging.CRITICAL)
-    warnings.simplefilter("ignore")  # of hostile arguments; but the library's own arithmetic must be quiet
+    warnings.simplefilter("ignore")  # Hostile arguments may cause warnings, but the library's own arithmetic must not.
     warnings.simplefilter("error", RuntimeWarning)
 
     fuzz, started = Fuzz(), time.monotonic()

@@ -1,4 +1,4 @@
-"""Arguments of all kinds: right ones in every form, wrong ones, and such as are made to do harm."""
+"""Generators of arguments: valid ones in many forms, invalid ones, and deliberately hostile ones."""
 
 import array
 import ctypes
@@ -21,15 +21,15 @@ PAIRS = [
 MEANS = ("MEAN", "SUM", "MEAN_BY_COUNT", "MEAN_BY_WEIGHT")
 ROWS = [(), (1,), (2,), (3,), (4,), (2, 3), (16,), (37,), (0,), (1, 1, 1), (65,)]
 HUGE = 2**46
-"""More elements than any machine has memory for, whatever its system promises."""
+"""An element count that no machine can allocate, even with overcommit."""
 
 
 class HostileError(Exception):
-    """Raised by hostile arguments; whoever gives one must expect it back."""
+    """Raised by hostile arguments. It may propagate to the caller that passed them."""
 
 
 class Hostile:
-    """Fails whatever is asked of it."""
+    """An object whose special methods raise `HostileError`."""
 
     def _fail(self, *args, **kwargs):
         raise HostileError
@@ -42,7 +42,7 @@ class Hostile:
 
 
 class Index:
-    """An integer only by `__index__`."""
+    """An object that is an integer only through `__index__`."""
 
     def __init__(self, number):
         self.number = number
@@ -52,7 +52,7 @@ class Index:
 
 
 class ArrayLike:
-    """An array only by `__array__`."""
+    """An object that is an array only through `__array__`."""
 
     def __init__(self, answer):
         self.answer = answer
@@ -62,7 +62,7 @@ class ArrayLike:
 
 
 class Exporter:
-    """An array only by DLPack, or not even that."""
+    """An object that is an array only through DLPack. Its export may be invalid."""
 
     def __init__(self, export):
         self.export = export
@@ -81,7 +81,7 @@ def _used_capsule():
 
 
 class Endless:
-    """A sequence that says it is long and has nothing."""
+    """A sequence that reports a large length but has no items."""
 
     def __len__(self):
         return 1000
@@ -99,7 +99,7 @@ def one_in(rng, n):
 
 
 def anything(rng):
-    """Return an object that hardly anybody expects."""
+    """Return a random unexpected object."""
     return pick(rng, ANYTHING)()
 
 
@@ -131,7 +131,7 @@ SPECIAL = np.array([0.0, -0.0, np.inf, -np.inf, np.nan, 1e-7, 6e-8, 65519.0, 655
 
 
 def numbers(rng, dtype, shape):
-    """Return values of the dtype, some of them special ones."""
+    """Return random values of the dtype, including special ones such as NaN and infinity."""
     if dtype.kind == "i":
         info = np.iinfo(dtype)
         return rng.integers(info.min, info.max, shape, dtype, endpoint=True)
@@ -143,7 +143,7 @@ def numbers(rng, dtype, shape):
 
 
 def ids(rng, n, limit=2**63 - 1):
-    """Return int64 ids below `limit`, as any worker may have them."""
+    """Return int64 ids below `limit`, which may be unsorted or repeated."""
     match rng.integers(5):
         case 0:
             return rng.integers(0, limit, n)
@@ -157,7 +157,7 @@ def ids(rng, n, limit=2**63 - 1):
 
 
 def layout(rng, values):
-    """Return the same numbers in some memory layout; native byte order."""
+    """Return the values in a random memory layout, with native byte order."""
     match rng.integers(8):
         case 0:
             return np.asfortranarray(values)
@@ -186,7 +186,7 @@ def _cast(values, dtype):
 
 
 def ids_given(rng, right):
-    """Return ids as a caller may give them: mostly in some form of the right ones."""
+    """Return the ids in a random form that a caller might pass. Most forms are valid."""
     match rng.integers(24):
         case 0:
             return anything(rng)
@@ -224,7 +224,7 @@ def ids_given(rng, right):
 
 
 def values_given(rng, right):
-    """Return values as a caller may give them: mostly in some form of the right ones."""
+    """Return the values in a random form that a caller might pass. Most forms are valid."""
     match rng.integers(24):
         case 0:
             return anything(rng)
@@ -254,7 +254,7 @@ def values_given(rng, right):
 
 
 def same_bits(actual, expected):
-    """Tell whether two arrays are the same bit for bit, NaN payloads apart."""
+    """Return whether two arrays are bitwise identical, ignoring NaN payloads."""
     if actual.dtype != expected.dtype or actual.shape != expected.shape:
         return False
     a, b = (np.ascontiguousarray(x).reshape(-1).view(real(x.dtype)) for x in (actual, expected))

@@ -17,7 +17,7 @@ NUM_SEEDS = 200
 
 
 def find_clang():
-    """Return a clang++, the newest if there are several without a plain one; None if there is none."""
+    """Return the path of `clang++`, or else of the newest `clang++-N`, or None."""
     plain = shutil.which("clang++")
     if plain:
         return plain
@@ -25,12 +25,12 @@ def find_clang():
 
 
 def _tool(name):
-    """Return a tool of this environment, or else of the system."""
+    """Return the path of a tool, preferring this Python environment to the system."""
     return shutil.which(name, path=f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', '')}")
 
 
 def build(clang):
-    """Build what is not built yet. If another process is at it, wait for that one."""
+    """Build the targets that are out of date, after waiting for any concurrent build."""
     BUILD.mkdir(parents=True, exist_ok=True)
     with (BUILD / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -48,7 +48,7 @@ def _run_cmake(clang):
 
 
 def corpus(target):
-    """Return the folder of a target's inputs; what earlier runs found worth keeping is in it, too."""
+    """Return a target's corpus folder, which has seed inputs and the inputs that earlier runs kept."""
     folder = BUILD / "corpus" / target
     folder.mkdir(parents=True, exist_ok=True)
     rng = random.Random(target)
@@ -58,10 +58,10 @@ def corpus(target):
 
 
 def run(target, seconds, seed=1):
-    """Run one target so long; return how many inputs it was given.
+    """Run one target for `seconds`, and return the number of inputs that it executed.
 
     Raises:
-        RuntimeError: it found something. The message has the report and the file with the input.
+        RuntimeError: The fuzzer found a failure. The message has its report and the path of the input.
     """
     found = BUILD / "found"
     found.mkdir(exist_ok=True)

@@ -1,4 +1,4 @@
-"""The public classes: the native and the reference engine are given the same, and must answer the same."""
+"""Differential fuzzing of the public classes: the native and reference engines must give the same results."""
 
 import numpy as np
 
@@ -30,8 +30,9 @@ class Both:
         self.made = [build(engine) for engine in ENGINES]
 
     def call(self, method, *args, **kwargs):
-        """Call both with the same; return what both answer, or None if both refuse."""
-        args = [list(one) if hasattr(one, "__next__") else one for one in args]  # an iterator would serve one of them
+        """Call the method on both engines, and return their common result, or None if both raise."""
+        # Copy iterators to lists, because the first engine would exhaust them.
+        args = [list(one) if hasattr(one, "__next__") else one for one in args]
         kwargs = {name: list(one) if hasattr(one, "__next__") else one for name, one in kwargs.items()}
         answers = [self._fuzz.call(getattr(made, method), *args, **kwargs) for made in self.made]
         (native, error), (reference, expected) = answers
@@ -56,7 +57,7 @@ class Both:
 
 
 def _text(error):
-    # Where memory ran out, and of how much, is an engine's own affair.
+    # The engines may differ in which allocation fails, and in its size.
     return "" if error is None or isinstance(error, MemoryError) else str(error)
 
 
@@ -105,7 +106,7 @@ def _options(rng, dtype, accumulate):
 
 
 def _extras(rng, reduction, needs_worker):
-    """Return keyword arguments of an apply, some of them no good."""
+    """Return keyword arguments for an apply, some of them invalid."""
     extras = {"local_step": None}
     if needs_worker or one_in(rng, 3):
         extras["worker"] = pick(rng, ["a", "b", 3, -1, 2**70, "\udc80", np.int64(3)])
@@ -123,7 +124,7 @@ def _extras(rng, reduction, needs_worker):
     return extras
 
 
-# A take must not wait for what nobody will bring.
+# No timeout is long, because no other thread supplies gradients.
 _TIMEOUTS = [0, 0, 0, 0.0, 1e-9, -1, "0", float("nan"), [], False, np.float32(0), 1j, -(10**400)]
 
 
@@ -158,7 +159,7 @@ def _sparse_arguments(rng, dtype, row, rows):
 
 
 def sparse(fuzz, rng):
-    """Applies and takes of a sparse accumulator."""
+    """Fuzz applies and takes on a sparse accumulator."""
     dtype, accumulate = pick(rng, PAIRS)
     reduction = "SUM" if dtype.kind == "i" else pick(rng, MEANS)
     row, rows = pick(rng, ROWS), pick(rng, [None, 50, 2**40])
@@ -181,7 +182,8 @@ def sparse(fuzz, rng):
                 receipt = both.call(
                     "apply_grad", named, given, grad_shape, **_extras(rng, reduction, "order" in options)
                 )
-                keep.append((receipt, given if one_in(rng, 2) else None))  # a lent array may lose its owner
+                # Sometimes the caller drops its reference to a borrowed array.
+                keep.append((receipt, given if one_in(rng, 2) else None))
             case 3:
                 parts = [
                     gq.IndexedSlices(*_sparse_arguments(rng, dtype, row, rows)[::-1]) for _ in range(rng.integers(0, 4))
@@ -200,7 +202,7 @@ def sparse(fuzz, rng):
 
 
 def dense(fuzz, rng):
-    """Applies and takes of a dense accumulator."""
+    """Fuzz applies and takes on a dense accumulator."""
     dtype, accumulate = pick(rng, PAIRS)
     reduction = "SUM" if dtype.kind == "i" else pick(rng, MEANS)
     shape, options = pick(rng, ROWS), _options(rng, dtype, accumulate)
@@ -224,7 +226,7 @@ def dense(fuzz, rng):
 
 
 def group(fuzz, rng):
-    """Applies and takes of a group with members of all kinds."""
+    """Fuzz applies and takes on a group with sparse and dense members."""
     members, rows = {}, {}
     for name in "abc"[: rng.integers(1, 4)]:
         dtype, _ = pick(rng, PAIRS)
@@ -257,7 +259,7 @@ def group(fuzz, rng):
 
 
 def construction(fuzz, rng):
-    """Constructors with arguments of all kinds."""
+    """Fuzz the arguments of the constructors."""
     options = ["reduction_type", "order", "compact", "accumulate_dtype", "on_nonfinite", "expected_workers", "target",
                "max_per_worker", "max_bytes", "on_full", "staleness", "num_threads", "shared_name", "name"]  # fmt: skip
     kind = pick(rng, [gq.SparseConditionalAccumulator, gq.ConditionalAccumulator])

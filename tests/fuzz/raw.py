@@ -1,4 +1,4 @@
-"""The native module itself, past all checks that are made in Python."""
+"""Fuzz cases that call the native module directly, bypassing the validation in Python."""
 
 import contextlib
 import math
@@ -31,7 +31,7 @@ INDEX_ERRORS = "an id is outside the table", "an entry's number does not fit a c
 
 
 class Made:
-    """A reducer of the native module, its reference twin, and blocks of both."""
+    """A native reducer, the matching reference reducer, and the blocks of both."""
 
     def __init__(self, rng, kind):
         self.dtype, self.accumulate = pick(rng, PAIRS)
@@ -49,26 +49,26 @@ class Made:
         return float(real(self.accumulate).type(rng.random() * 10.0 ** rng.integers(-20, 20) + 1e-30))
 
     def crossing(self, values):
-        """Return values as they cross the border: bfloat16 as its bits."""
+        """Return the values as the native module takes them, with bfloat16 viewed as uint16."""
         return values.view(np.uint16) if getattr(values, "dtype", None) == BFLOAT16 else values
 
     @property
     def wire(self):
-        """The dtype in which values cross the border."""
+        """The dtype in which the native module takes and returns values."""
         return np.dtype(np.uint16) if self.dtype == BFLOAT16 else self.dtype
 
     def back(self, values):
         return values.view(BFLOAT16) if self.dtype == BFLOAT16 else values
 
     def fits(self, values):
-        """Tell whether these values must be taken."""
+        """Return whether the native module must accept these values."""
         if type(values) is not np.ndarray or not values.flags.c_contiguous or not values.flags.aligned:
             return False
         return values.dtype == self.wire and values.dtype.isnative
 
 
 def on_table(function, *arguments):
-    """Call a kernel of tables. These alone may raise IndexError, and only for the reasons that they document."""
+    """Call a table kernel. Only these kernels may raise IndexError, and only for their documented reasons."""
     try:
         return [function(*arguments)]
     except IndexError as error:
@@ -77,7 +77,7 @@ def on_table(function, *arguments):
 
 
 def spoil(rng, arguments):
-    """Replace an argument by anything, leave one out or add one."""
+    """Replace one argument with a random object, or remove or add an argument."""
     match rng.integers(8):
         case 0:
             arguments.pop()
@@ -127,7 +127,7 @@ def _filled(sources):
 
 
 def _fit(sources, *shapes):
-    """Tell whether blocks have rows of the same width, that of the shapes."""
+    """Return whether the blocks' rows and the given shapes all have the same number of elements."""
     return len({math.prod(shape) for shape in (*_filled(sources), *shapes)}) < 2
 
 
@@ -136,8 +136,8 @@ def _well_formed(indices, values, counts, row):
     check(counts.dtype == np.int64 and counts.shape == indices.shape and bool((counts > 0).all()), "counts")
     check(values.shape == (len(indices), *row), "shape: got, want", values.shape, (len(indices), *row))
     for result in (indices, values, counts):
-        result[...] = 1  # ours to write
-        with contextlib.suppress(ValueError):  # and to resize, if NumPy knows how
+        result[...] = 1  # The result must be writable.
+        with contextlib.suppress(ValueError):  # Resizing it must be safe too, if NumPy allows that.
             result.resize(2 * result.size + 1, refcheck=False)
 
 
@@ -189,7 +189,7 @@ def _compacted(fuzz, rng, made, foreign):
 
 
 def sparse(fuzz, rng):
-    """Blocks, compactions and merges of one reducer, with blocks of others among them."""
+    """Fuzz the blocks, compactions and merges of a sparse reducer, mixing in blocks of another reducer."""
     made, other = Made(rng, "sparse"), Made(rng, "sparse")
     row = pick(rng, ROWS)
     _sparse_block(fuzz, rng, other, row)
@@ -207,7 +207,7 @@ def sparse(fuzz, rng):
 
 
 def dense(fuzz, rng):
-    """The same for dense members."""
+    """Fuzz the blocks, compactions and merges of a dense reducer, mixing in blocks of another reducer."""
     made, shape = Made(rng, "dense"), pick(rng, ROWS)
     foreign = [anything(rng), made.native, Made(rng, "dense").native.block(None, 1.0, False, False)]
     for _ in range(10):
@@ -253,7 +253,7 @@ def _merged_dense(fuzz, rng, made, shape, foreign):
 
 
 def keyed(fuzz, rng):
-    """An index that either engine has filled, whole or damaged, and drawn rows."""
+    """Fuzz lookups in an intact or corrupted index that either engine has filled, and `draw_uniform`."""
     salt, size = int(rng.integers(2**64, dtype=np.uint64)), 2 ** int(rng.integers(1, 8))
     wanted = np.unique([*rng.integers(-(2**63), 2**63, size), 0, -1, -(2**63), 2**63 - 1])
     known = rng.permutation(wanted)[: rng.integers(size + 1)]
@@ -277,7 +277,7 @@ def keyed(fuzz, rng):
 
 
 def bags(fuzz, rng):
-    """Ids grouped and rows summed, with right arguments and with spoilt ones."""
+    """Fuzz `sum_bags`, `group_ids` and `merge_rows` with valid and invalid arguments."""
     dtype, num_rows, count = pick(rng, [np.float32, np.float64]), int(rng.integers(1, 50)), int(rng.integers(200))
     table, ids = numbers(rng, np.dtype(dtype), (num_rows, int(rng.integers(90)))), rng.integers(num_rows, size=count)
     bounds = np.sort([0, *rng.integers(count + 1, size=rng.integers(20)), count])
@@ -298,7 +298,7 @@ def bags(fuzz, rng):
 
 
 def dense_adam(fuzz, rng):
-    """Steps with waiting rows on any numbers, then calls with spoilt arguments and a damaged backlog."""
+    """Fuzz deferred updates with arbitrary values, and then with invalid arguments and a corrupted backlog."""
     dtype, shape = np.dtype(pick(rng, [np.float32, np.float64])), (int(rng.integers(1, 30)), int(rng.integers(20)))
     got = AdamTable(*(numbers(rng, dtype, shape).copy() for _ in range(3)))
     want = AdamTable(*np.array(got))

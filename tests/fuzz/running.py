@@ -1,4 +1,4 @@
-"""Runs what may crash in a process of its own, and says which case it was."""
+"""Runs the fuzzer in a subprocess, and reports which case crashed or hung."""
 
 import json
 import os
@@ -11,7 +11,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def environment(**more):
-    """Return the environment of a child process: this one's, with sanitizers that let huge requests for memory fail."""
+    """Return the environment for a child process, in which ASan lets huge allocations fail instead of aborting."""
     env = {**os.environ, **more}
     if "ASAN_OPTIONS" in env:
         env["ASAN_OPTIONS"] += ":allocator_may_return_null=1"
@@ -19,7 +19,7 @@ def environment(**more):
 
 
 def run_boundary(seed, calls, tmp_path, seconds):
-    """Run at least `calls` fuzzed calls; return what the process reports about them."""
+    """Run at least `calls` fuzzed calls, and return the subprocess's report."""
     progress = tmp_path / "case"
     command = [sys.executable, "-m", "tests.fuzz.boundary", "--seed", str(seed), "--calls", str(calls)]
     try:

@@ -1,4 +1,4 @@
-"""Strange arguments for every function of the native module, and objects used as they are not meant to be."""
+"""Fuzz cases that pass unexpected arguments to the native module and misuse its objects."""
 
 import copy
 import functools
@@ -14,7 +14,7 @@ from tests.fuzz.raw import Made, on_table, spoil
 
 
 def _bare(made):
-    """Return an instance that nobody has initialised."""
+    """Return an uninitialized instance of a class."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         return made.__new__(made)
@@ -27,7 +27,7 @@ _gather_rows, _update_rows, _add_keys, _draw_uniform = (
 
 
 def every(fuzz):
-    """Each argument of each function replaced by each strange object."""
+    """Replace each argument of each function with each object in `ANYTHING`."""
     ids, rows = np.arange(3), np.ones((3, 2), np.float32)
     names = ["float32", "float32", "MEAN"]
     sparse, dense = _native.SparseReducer(*names, 1), _native.DenseReducer(*names, 1)
@@ -60,7 +60,7 @@ def every(fuzz):
 
 
 def arguments(fuzz, rng):
-    """Each argument of each function replaced by anything, and objects used as they are not meant to be."""
+    """Replace random arguments with random objects, and use uninitialized or copied native objects."""
     made, kind = Made(rng, "sparse"), pick(rng, [_native.SparseReducer, _native.DenseReducer])
     for _ in range(6):
         fuzz.inside(kind, *spoil(rng, ["float32", "float32", "MEAN", 1]))

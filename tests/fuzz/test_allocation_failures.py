@@ -1,4 +1,4 @@
-"""No round is lost when each allocation of an apply and of a take fails in turn (docs/guarantees.md, "Take")."""
+"""No gradient is lost if any one allocation of an apply or a take fails (docs/guarantees.md, "Take")."""
 
 import contextlib
 import gc
@@ -19,7 +19,7 @@ ENDLESS = 1000
 
 
 class Failing:
-    """While entered, the allocation after `after` more ones fails, once."""
+    """A context manager that lets `after` allocations succeed, and makes the next one fail."""
 
     def __init__(self, after):
         self._after = after
@@ -37,13 +37,13 @@ def live_bytes():
 
 @pytest.fixture(autouse=True)
 def no_leak():
-    wait_for_servers()  # of tests before
+    wait_for_servers()  # Servers from earlier tests may still hold memory.
     gc.collect()
     before = live_bytes()
     yield
     _native._fail_allocation_after(-1)
     gc.collect()
-    wait_until(lambda: live_bytes() == before, "the memory of before")  # a thread may still be letting go of a round
+    wait_until(lambda: live_bytes() == before, "the memory of before")  # A thread may still be freeing an accumulator.
 
 
 def rows_for(indices, width=9, dtype="f4"):
@@ -55,7 +55,7 @@ def sparse(**options):
 
 
 def same(actual, expected):
-    """Compare two results of takes, whatever they are results of."""
+    """Assert that two results of a take are equal, whether they are sparse, dense or groups."""
     if isinstance(expected, gq.GroupGradient):
         assert list(actual) == list(expected)
         for name in expected:
@@ -122,7 +122,7 @@ def expected_of(build, apply, count):
 
 
 @cases
-def test_apply_when_an_allocation_fails_expect_nothing_changed_and_the_retry_counted_once(build, apply):
+def test_apply_changes_nothing_on_allocation_failure_and_its_retry_counts_once(build, apply):
     expected = expected_of(build, apply, 3)
     failed = 0
     for after in range(ENDLESS):
@@ -148,7 +148,7 @@ def test_apply_when_an_allocation_fails_expect_nothing_changed_and_the_retry_cou
 @cases
 @pytest.mark.parametrize("how", ["take", "future"])
 @pytest.mark.slow
-def test_take_when_an_allocation_fails_expect_the_round_kept_for_the_next(build, apply, how):
+def test_take_keeps_the_round_for_the_next_take_on_allocation_failure(build, apply, how):
     expected = expected_of(build, apply, 3)
     failed = 0
     for after in range(ENDLESS):
@@ -164,7 +164,7 @@ def test_take_when_an_allocation_fails_expect_the_round_kept_for_the_next(build,
                 assert apply(acc, worker="w", sequence=2).status is gq.ApplyStatus.DUPLICATE
                 newer = apply(acc, worker="w", sequence=3)
                 assert (newer.status, newer.num_accumulated) == (gq.ApplyStatus.ACCEPTED, 1)
-                same(take(acc), expected)  # that round, and only that one, without a further step
+                same(take(acc), expected)  # This take returns only the kept round, and does not advance the step.
                 assert (acc.global_step, acc.num_undelivered, acc.num_accumulated()) == (1, 0, 1)
             else:
                 same(result, expected)
@@ -174,7 +174,7 @@ def test_take_when_an_allocation_fails_expect_the_round_kept_for_the_next(build,
     assert 0 < failed < ENDLESS - 1
 
 
-def test_take_when_allocations_fail_again_and_again_expect_the_round_kept_each_time():
+def test_take_keeps_the_round_after_repeated_allocation_failures():
     acc = sparse()
     sparse_apply(RAW)(acc)
     expected = expected_of(sparse, sparse_apply(RAW), 1)
@@ -187,7 +187,7 @@ def test_take_when_allocations_fail_again_and_again_expect_the_round_kept_each_t
 
 
 def expected_bytes(build, apply, count):
-    """Return what so many gradients take without compaction."""
+    """Return the bytes that `count` gradients occupy without compaction."""
     with build(compact=False) as acc:
         for _ in range(count):
             apply(acc)
@@ -199,8 +199,8 @@ def expected_bytes(build, apply, count):
     [(sparse, sparse_apply(RAW, 400)), (sparse, sparse_apply(SORTED, 400, copy=False)), (dense, dense_apply)],
     ids=["raw", "borrowed", "dense"],
 )
-def test_compaction_when_an_allocation_fails_expect_no_gradient_lost(build, apply):
-    # What an apply does besides must not make it fail: compaction is tried again later.
+def test_compaction_loses_no_gradient_on_allocation_failure(build, apply):
+    # A failed compaction must not fail the apply that started it. Compaction is retried later.
     count = 8
     expected, most = expected_of(build, apply, count), expected_bytes(build, apply, count)
     native = _native.SparseReducer("float32", "float32", "SUM", 1)
@@ -217,7 +217,7 @@ def test_compaction_when_an_allocation_fails_expect_no_gradient_lost(build, appl
                         apply(acc, worker="w", sequence=sequence)
                 try:
                     native.block(one, rows_for(one), 1.0, False, False)
-                except MemoryError:  # all this makes fewer allocations
+                except MemoryError:  # The applies made fewer than `after` allocations.
                     outlived = True
             assert acc.num_accumulated() == count
             held = round_of(acc).held_bytes
@@ -225,13 +225,13 @@ def test_compaction_when_an_allocation_fails_expect_no_gradient_lost(build, appl
         if outlived:
             break
         seen, unseen = seen + raised, unseen + (not raised)
-    assert seen > 0  # failures of applies
-    assert unseen > 0  # failures of compactions
+    assert seen > 0  # Some failures hit an apply.
+    assert unseen > 0  # Some failures hit a compaction.
     assert outlived
-    assert held < most // 2  # it does compact
+    assert held < most // 2  # Compaction did happen.
 
 
-def test_merge_when_python_has_no_memory_for_its_arrays_expect_nothing_lost():
+def test_merge_leaks_nothing_when_a_python_allocation_fails():
     python = pytest.importorskip("_testcapi")
     native = _native.SparseReducer("float32", "float32", "SUM", 1)
     log = [native.block(SORTED, rows_for(SORTED), 1.0, False, False)]

@@ -1,4 +1,4 @@
-"""The libFuzzer targets of the C++ core, briefly; `make fuzz FUZZ_SECONDS=3600` for longer."""
+"""Short runs of the C++ core's libFuzzer targets. For a longer run, use `make fuzz FUZZ_SECONDS=3600`."""
 
 import pytest
 
@@ -17,10 +17,10 @@ def built():
     libfuzzer.build(clang)
 
 
-def test_every_target_is_there():
+def test_all_fuzz_targets_are_discovered():
     assert libfuzzer.TARGETS == ["adam", "compaction", "dense", "keyed", "merge", "order", "scan", "table"]
 
 
 @pytest.mark.parametrize("fuzzer", libfuzzer.TARGETS)
-def test_core_when_fuzzed_expect_what_the_model_says(built, fuzzer):
+def test_fuzzed_core_matches_the_reference_model(built, fuzzer):
     assert libfuzzer.run(fuzzer, SECONDS) > 2 * libfuzzer.NUM_SEEDS

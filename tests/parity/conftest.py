@@ -30,7 +30,7 @@ class Live:
         return program, self._traces[number]
 
     def check_chunk(self, start, adapter_of):
-        """Assert that a chunk of programs gives on `adapter_of(program)` what it gives on TensorFlow."""
+        """Assert that a chunk of programs gives the same results on `adapter_of(program)` as on TensorFlow."""
         faults = []
         for number in range(start, start + CHUNK):
             program, expected = self.program(number)

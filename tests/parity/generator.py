@@ -1,21 +1,20 @@
-"""Random programs on which TensorFlow and this library must agree to the bit.
+"""Random programs on which TensorFlow and this library must give bitwise identical results.
 
-A program is a pure function of `(seed, number)`. The generator models the round, so that it knows what every
-step must come to: a take is only asked for when it can be served (TensorFlow would wait for ever), and a
-gradient with a fault is refused by both sides with the same words.
+A program is a pure function of `(seed, number)`. The generator models the accumulator, so it knows the outcome of
+every step. It emits a take only if enough gradients have arrived, because TensorFlow would block forever. Both
+libraries must reject an invalid gradient with the same message.
 
-What is left out, because the two differ on purpose or TensorFlow cannot be asked:
+These cases are left out, because the libraries differ on purpose or TensorFlow cannot run them:
 
-- ids that are unsorted, repeated or negative; subnormal numbers;
-- values of another dtype, and a `local_step` of several entries: TensorFlow's process dies;
-- a `local_step` of one entry where nothing else is wrong: TensorFlow reports it and counts the gradient;
-- stale gradients with a fault: TensorFlow does not look at them;
-- values of shape `(0,)` where rows are not scalar, and -1 in `grad_shape` where the dim is declared:
-  TensorFlow refuses both;
-- a `grad_shape` that contradicts the values or the ids where no shape is declared: TensorFlow ignores it;
-- other than scalars in a dense accumulator of shape `()`: TensorFlow refuses them.
+- unsorted, repeated or negative ids, and subnormal values;
+- values of another dtype, and a `local_step` with several entries, which crash TensorFlow;
+- a `local_step` with one entry as the only fault: TensorFlow reports it but still counts the gradient;
+- invalid stale gradients, which TensorFlow does not validate;
+- values of shape `(0,)` for non-scalar rows, and -1 in `grad_shape` for a declared dim, which TensorFlow rejects;
+- a `grad_shape` that contradicts the values or ids when no shape is declared, which TensorFlow ignores;
+- non-scalar values in a dense accumulator of shape `()`, which TensorFlow rejects.
 
-`test_live_tensorflow.py` shows these side by side, but for those that would end the process.
+`test_live_tensorflow.py` shows these differences side by side, except for those that crash the process.
 """
 
 import numpy as np
@@ -37,11 +36,11 @@ SPARSE_CONFIGS, DENSE_CONFIGS = (
 )  # fmt: skip
 
 FLOORS = {"float32": 1e-27, "float64": 1e-280}
-"""Magnitudes from which no sum, difference or mean of ours is subnormal."""
+"""The smallest magnitudes to generate, so that no sum, difference or mean is subnormal."""
 
 
 def generate(seed, number):
-    """Return program `number` of `seed`: five sparse ones, then a dense one, through all configurations."""
+    """Return program `number` of `seed`. Every sixth is dense, and the programs cycle through all configurations."""
     turn, place = divmod(number, 6)
     if place == 5:
         config = DENSE_CONFIGS[turn % len(DENSE_CONFIGS)]
@@ -51,7 +50,7 @@ def generate(seed, number):
 
 
 class _Writer:
-    """Writes one program, and models the round as far as the choice of steps needs it."""
+    """Generates one program, and models enough of the accumulator to choose valid steps."""
 
     def __init__(self, rng, number, config):
         kind, dtype, self.shape, reduction = config
@@ -62,7 +61,7 @@ class _Writer:
         self.global_step = 0
         self.count = 0
         self.round_shape = None
-        """What gradients of this round must look like, once there is one."""
+        """The shape that this round's gradients must have, or None before its first gradient."""
 
     def pick(self, options, p=None):
         return options[int(self.rng.choice(len(options), p=p))]
@@ -71,7 +70,7 @@ class _Writer:
         return bool(self.rng.random() < probability)
 
     def integer(self, low, high):
-        """Return an integer from low to high, both included."""
+        """Return an integer from `low` to `high`, inclusive."""
         return int(self.rng.integers(low, high, endpoint=True))
 
     def write(self):
@@ -98,7 +97,7 @@ class _Writer:
         self.accept(self.gradient(), self.global_step + self.pick([1, 2, 1000, 2**40]))
 
     def add_stale(self):
-        # A stale gradient need not look like those of the round: only what is declared binds it.
+        # A stale gradient must match only the declared shape, not the shape of this round's gradients.
         kept, self.round_shape = self.round_shape, None if self.chance(0.5) else self.round_shape
         gradient = self.gradient()
         self.round_shape = kept
@@ -111,15 +110,15 @@ class _Writer:
             return
         for _, inject in chosen:
             inject(gradient)
-        # Several faults at once: which one is reported is recorded, not predicted.
+        # With several faults, the generator does not predict which one is reported. The recording decides.
         self.add("apply", "+".join(sorted(name for name, _ in chosen)), **gradient)
 
     def choose_faults(self):
-        """Return one to three faults that do not touch each other, as (name, what injects it)."""
+        """Return one to three independent faults, each as a name and a function that injects it."""
         faults = [self.pick(group) for group in self.faults() if group]
         places = [int(i) for i in self.rng.permutation(len(faults))][: self.pick([1, 1, 1, 2, 3])]
         if places == [0]:
-            # A wrong local_step and nothing else: TensorFlow reports it and counts the gradient.
+            # If an invalid local_step is the only fault, TensorFlow reports it but still counts the gradient.
             places = [0, 1] if self.chance(0.3) else [1]
         return [faults[i] for i in sorted(places) if i < len(faults)] if len(faults) > 1 else []
 
@@ -145,7 +144,7 @@ class _Writer:
         self.add("set_step", "set")
 
     def numbers(self, shape):
-        """Return an array to the taste of the program, in plain data."""
+        """Return a random array from the program's palette of values, as plain data."""
         palette = self.pick(["rough", "nice", "wide", "special"]) if self.palette == "mixed" else self.palette
         limits = np.finfo(self.dtype)
         floor = FLOORS[self.dtype.name]
@@ -173,7 +172,7 @@ class _DenseWriter(_Writer):
         return all(w in (None, dim) for dim, w in zip(shape, wanted, strict=True))
 
     def allowed(self):
-        """What binds the next gradient: the round if it holds one, else what is declared."""
+        """Return the next gradient's required shape: the round's if it has one, or else the declared one."""
         return self.round_shape if self.round_shape is not None else self.shape
 
     def gradient(self, filled=False):
@@ -186,7 +185,8 @@ class _DenseWriter(_Writer):
             self.round_shape = gradient["values"]["shape"]
 
     def faults(self):
-        binds = self.round_shape is not None or self.shape  # [] binds nothing here, in TensorFlow it means scalars
+        # A declared shape of [] is no constraint for us, but means a scalar in TensorFlow.
+        binds = self.round_shape is not None or self.shape
         shape_faults = [("shape", self.fault_in_shape)] if binds else []
         return [[("local_step", self.fault_in_step)], shape_faults]
 
@@ -203,11 +203,11 @@ class _SparseWriter(_Writer):
         super().__init__(*args)
         self.declared = self.shape or []
         self.firm = False
-        """Whether the round holds a gradient that fixes the rows for us too: values of shape (0,) do not."""
+        """Whether a gradient in this round fixes the row shape in our library too. Values of shape (0,) do not."""
         self.large_ids = self.chance(0.2)
 
     def fits(self, row):
-        """Whether rows like this are right by what is declared."""
+        """Return whether this row shape matches the declared shape."""
         wanted = self.declared[1:]
         return len(row) >= len(wanted) and all(w in (None, dim) for w, dim in zip(wanted, row, strict=False))
 
@@ -226,7 +226,7 @@ class _SparseWriter(_Writer):
         return sorted(near[int(i)] for i in self.rng.permutation(len(near))[:count])
 
     def gradient(self, filled=False):
-        """Return a gradient; if `filled`, then not one of values of shape (0,), in which we see no fault."""
+        """Return a gradient. With `filled`, avoid values of shape (0,), which we accept for any row shape."""
         row = self.row()
         ids = self.ids(0 if self.chance(0.08) and not (filled and not row) else self.integer(1, 5))
         gradient = {"ids": ids, "values": self.numbers((len(ids), *row)), "grad_shape": None}
@@ -235,7 +235,7 @@ class _SparseWriter(_Writer):
         return gradient
 
     def grad_shape(self, ids, row):
-        """Return a `grad_shape` without a fault: also with unknown dims, short or long where it may be."""
+        """Return a valid `grad_shape`. Where allowed, it may have unknown dims, or fewer or more dims."""
         highest = min(ids[-1] + self.integer(1, 3), MAX_ID) if ids else self.integer(0, 3)
         full = [highest if highest > (ids[-1] if ids else -1) else -1, *row]
         for i, dim in enumerate(self.declared):
@@ -302,7 +302,7 @@ class _SparseWriter(_Writer):
         gradient["values"] = self.numbers((self.pick([n for n in (0, 1, 2, 6) if n != num_rows]), *row))
 
     def wrong_rows(self):
-        """Rows that both sides refuse: unlike those of the round, or unlike what is declared."""
+        """Return row shapes that both libraries reject, because they differ from the round's or the declared one."""
         if self.round_shape is None:
             return [row for row in self.ROWS if not self.fits(row)]
         return [row for row in self.ROWS if list(row) != list(self.round_shape)] if self.firm else []
@@ -310,6 +310,6 @@ class _SparseWriter(_Writer):
     def fault_in_row(self, gradient):
         row = self.pick(self.wrong_rows())
         num_rows = gradient["values"]["shape"][0]
-        if not row and not num_rows:  # values of shape (0,) would be right
+        if not row and not num_rows:  # Values of shape (0,) would be valid.
             gradient["ids"], num_rows = [0], 1
         gradient["values"] = self.numbers((num_rows, *row))

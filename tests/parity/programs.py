@@ -1,4 +1,4 @@
-"""Programs for accumulators, in plain data: what is recorded, and what is run on both sides."""
+"""Accumulator programs as plain data, which can be recorded and run on both libraries."""
 
 import dataclasses
 
@@ -7,15 +7,14 @@ import numpy as np
 
 @dataclasses.dataclass
 class Program:
-    """One accumulator and what is done to it.
+    """One accumulator and a sequence of operations on it.
 
     Attributes:
-        number: which program of its seed.
+        number: The program's index among those of its seed.
         kind: "sparse" or "dense".
-        dtype, shape, reduction: what the accumulator is built with.
-        steps: dicts with `op` ("apply", "take", "set_step"), its arguments, and what must come of it:
-            `outcome` ("accepted", "stale", "taken", "set", or the names of faults) and the round's `step`
-            afterwards.
+        dtype, shape, reduction: The accumulator's constructor arguments.
+        steps: Dicts with `op` ("apply", "take", "set_step"), its arguments, and the expected result: `outcome`
+            ("accepted", "stale", "taken", "set", or the names of faults) and the global `step` afterward.
     """
 
     number: int
@@ -38,6 +37,6 @@ def to_plain(array):
 
 
 def from_plain(dtype, plain):
-    """Return the array that `to_plain` was given."""
+    """Return the array that `to_plain` encoded."""
     little = np.dtype(dtype).newbyteorder("<")
     return np.frombuffer(bytes.fromhex(plain["bits"]), little).reshape(plain["shape"]).astype(dtype)

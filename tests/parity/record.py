@@ -1,8 +1,8 @@
-"""Record what TensorFlow's accumulators do: `python -m tests.parity.record` where TensorFlow is installed.
+"""Records the behavior of TensorFlow's accumulators. Run `python -m tests.parity.record` with TensorFlow installed.
 
-Writes `recorded.json.gz` beside this file: plain JSON, one program a line after a first line that says what
-it was recorded with. Floats are their bits in hexadecimal, so nothing is rounded on the way. Every step is
-checked against what the generator expects of it: a mistake there is not recorded as a truth.
+The output is `recorded.json.gz` in this folder. It has a JSON header line with the versions and the seed, and then one
+program per line. Floats are stored as hexadecimal bits, so nothing is rounded. Every step is checked against the
+generator's prediction, so that a bug in the generator is not recorded as expected behavior.
 """
 
 import argparse
@@ -25,7 +25,7 @@ NUM_PROGRAMS = 720
 
 
 def check(program, trace):
-    """Raise if TensorFlow did something that the generator did not foresee."""
+    """Raise if TensorFlow's trace differs from the generator's prediction."""
     count = 0
     for number, (step, entry) in enumerate(zip(program.steps, trace, strict=True)):
         refused = step["outcome"] not in ("accepted", "stale", "taken", "set")
@@ -40,7 +40,7 @@ def check(program, trace):
 
 
 def read():
-    """Return (what it was recorded with, [(program, trace), ...])."""
+    """Return the recording's header and a list of `(program, trace)` pairs."""
     with gzip.open(FILE, "rt", encoding="utf-8") as file:
         about, *lines = map(json.loads, file)
     return about, [(Program(**line["program"]), line["trace"]) for line in lines]

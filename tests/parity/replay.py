@@ -1,8 +1,8 @@
-"""Runs programs on TensorFlow and on this library, and compares what came of them, bit for bit.
+"""Runs programs on TensorFlow and on this library, and compares the results bitwise.
 
-A trace has one entry for every step of a program: a dict of `count` (gradients accumulated afterwards) and,
-where there is one, `error` (the message) or the result of a take (`ids`, `values`, `shape`; of a dense one
-`values` only). On this library it says besides `status`, the round's `step`, and the `kind` of an error.
+A trace has one dict for each step of a program. It holds `count`, the number of accumulated gradients afterward. It may
+also hold an `error` message, or the result of a take: `values`, plus `ids` and `shape` if sparse. Our library's traces
+add the receipt's `status`, the global `step`, and the `kind` of an error.
 """
 
 import re
@@ -27,7 +27,7 @@ def _ids(step):
 
 
 class TensorFlowGraphs:
-    """One graph of placeholders for each configuration: building one takes longer than running a program."""
+    """A cache of one graph for each configuration, because building a graph takes longer than running a program."""
 
     def __init__(self, tensorflow, classes=None):
         self._tf = tensorflow
@@ -35,7 +35,7 @@ class TensorFlowGraphs:
         self._graphs = {}
 
     def adapter(self, program):
-        """Return an adapter to a fresh accumulator: each session has its own."""
+        """Return an adapter to a fresh accumulator, in a new session."""
         if program.config not in self._graphs:
             self._graphs[program.config] = self._build(program)
         graph, ops = self._graphs[program.config]
@@ -65,16 +65,17 @@ class TensorFlowGraphs:
 
 
 class TensorFlowAdapter:
-    """One accumulator of TensorFlow, in a session of its own."""
+    """A TensorFlow accumulator in its own session."""
 
     def __init__(self, tensorflow, program, graph, ops):
         self._errors = tensorflow.errors
         self._program = program
         self._ops = ops
-        # A take that waits is a mistake of the generator: an error then, not a hang.
+        # A take blocks only if the generator has a bug. The timeout turns that hang into an error.
         config = tensorflow.compat.v1.ConfigProto(operation_timeout_in_ms=20_000)
         config.intra_op_parallelism_threads = config.inter_op_parallelism_threads = 1
-        config.use_per_session_threads = True  # else the first session of a process sizes the pool of all later ones
+        # Otherwise the process's first session would set the thread pool size for all later ones.
+        config.use_per_session_threads = True
         self._session = tensorflow.compat.v1.Session(graph=graph, config=config)
 
     def __enter__(self):
@@ -124,17 +125,17 @@ class TensorFlowAdapter:
 
 
 def _message(error):
-    """Return what the op itself said.
+    """Return the op's own message from a TensorFlow error.
 
-    Once a process has had a server, TensorFlow may add recent logs after that. Before it, TensorFlow says where each
-    node was built, also those that the logs name.
+    Once a process has run a server, TensorFlow may append recent logs to the message. It also prepends where each node
+    was built, including the nodes that those logs name.
     """
     said = error.message.partition("\n\t [[{{node")[0]
     return re.split(r"^Node: '[^']*'\n", said, flags=re.MULTILINE)[-1].strip()
 
 
 class GradQuorumAdapter:
-    """One accumulator of this library. `make` is the fixture of that name, which chooses the engine."""
+    """A gradquorum accumulator. `make` is the fixture of that name, which chooses the engine."""
 
     def __init__(self, make, program):
         self._program = program
@@ -148,7 +149,7 @@ class GradQuorumAdapter:
         self._acc.close()
 
     def _try(self, call, *arguments, **options):
-        """Return (result, entry): what was returned, and what is known whatever the call."""
+        """Return the call's result, and a trace entry with the global step and any error."""
         try:
             result, entry = call(*arguments, **options), {}
         except Exception as error:
@@ -188,7 +189,7 @@ WORDS = [
     ("num_required", r"Argument (num_required must be positive, but was -?\d+)$"),
     ("message", r"(.*)"),
 ]
-"""Which part of TensorFlow's message must be in ours, where the guarantees ask for less than all of it."""
+"""The part of TensorFlow's message that ours must contain, where the guarantees do not require all of it."""
 
 
 def words(message):
@@ -197,7 +198,7 @@ def words(message):
 
 
 def comparable(dtype, plain):
-    """Return values as integers of their width, with one pattern for every NaN: payloads do not count."""
+    """Return the values' bits as unsigned integers, with all NaNs mapped to one pattern."""
     values = from_plain(dtype, plain)
     bits = values.view(f"u{values.dtype.itemsize}").copy()
     bits[np.isnan(values)] = np.array(np.nan, values.dtype).view(bits.dtype)
@@ -205,9 +206,9 @@ def comparable(dtype, plain):
 
 
 def differences(program, expected, actual):
-    """Yield what differs between TensorFlow's trace and ours, one line each.
+    """Yield one line for each difference between TensorFlow's trace and ours.
 
-    Judgements and steps, which TensorFlow does not tell, are compared with what the generator knows of them.
+    TensorFlow exposes neither a gradient's status nor the step, so those are compared with the generator's prediction.
     """
     for number, (step, theirs, ours) in enumerate(zip(program.steps, expected, actual, strict=True)):
         place = f"program {program.number}, {program.config}, step {number} ({step['op']}, {step['outcome']})"

@@ -1,4 +1,4 @@
-"""The same against TensorFlow itself, on other programs; and where the two differ on purpose."""
+"""Comparisons with a live TensorFlow, on programs that are not in the recording and on intentional differences."""
 
 import numpy as np
 import pytest
@@ -24,11 +24,11 @@ def test_live_programs_give_bitwise_identical_results(start, live, make):
     live.check_chunk(start, lambda program: GradQuorumAdapter(make, program))
 
 
-# Where we differ on purpose. Each test shows both sides, so that a TensorFlow that changes is noticed.
+# Intentional differences. Each test asserts both behaviors, so that we notice if TensorFlow changes.
 
 
 class Both:
-    """One accumulator here and one in TensorFlow, driven by hand."""
+    """A gradquorum accumulator and a TensorFlow accumulator that receive the same calls."""
 
     def __init__(self, graphs, make, shape, dtype="float32", reduction="MEAN", kind="sparse"):
         self._program = Program(0, kind, dtype, shape, reduction, [])
@@ -40,13 +40,13 @@ class Both:
         self._ours.__exit__()
 
     def apply(self, ids, values, grad_shape=None, local_step=0):
-        """Offer a gradient (a dense one has no use for ids) and return the two errors, or None: (theirs, ours)."""
+        """Apply a gradient, and return TensorFlow's error and ours, each possibly None. Dense gradients ignore ids."""
         values = to_plain(np.array(values, self._program.dtype))
         step = {"ids": ids, "values": values, "grad_shape": grad_shape, "local_step": local_step}
         return tuple(side.apply(step).get("error") for side in (self._theirs, self._ours))
 
     def take(self):
-        """Return the two results as [(id, row), ...]: (theirs, ours)."""
+        """Return TensorFlow's result and ours, each as a list of `(id, row)` pairs."""
         results = [side.take({"num_required": 1}) for side in (self._theirs, self._ours)]
         return tuple(
             list(zip(result["ids"], from_plain(self._program.dtype, result["values"]).tolist(), strict=True))
@@ -74,7 +74,7 @@ def both(graphs, make):
         pair.close()
 
 
-def test_repeated_ids_tensorflow_returns_them_several_times_we_sum(both):
+def test_repeated_ids_are_summed_unlike_in_tensorflow(both):
     pair = both([4, 1])
     assert pair.apply([1, 1], [[1], [3]]) == (None, None)
     theirs, ours = pair.take()
@@ -82,7 +82,7 @@ def test_repeated_ids_tensorflow_returns_them_several_times_we_sum(both):
     assert ours == [(1, [4.0])]
 
 
-def test_unsorted_ids_tensorflow_gives_wrong_means_we_sort(both):
+def test_unsorted_ids_give_correct_means_unlike_in_tensorflow(both):
     pair = both([5, 1])
     assert pair.apply([3, 1], [[30], [10]]) == (None, None)
     assert pair.apply([1, 3], [[1], [3]]) == (None, None)
@@ -92,7 +92,7 @@ def test_unsorted_ids_tensorflow_gives_wrong_means_we_sort(both):
 
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
-def test_subnormals_tensorflow_flushes_them_we_keep_them(both, dtype):
+def test_subnormals_are_kept_unlike_in_tensorflow(both, dtype):
     small = float(np.finfo(dtype).smallest_normal)
     pair = both([5, 1], dtype=dtype)
     assert pair.apply([1], [[small]]) == (None, None)
@@ -102,7 +102,7 @@ def test_subnormals_tensorflow_flushes_them_we_keep_them(both, dtype):
     assert ours == [(1, [small / 4])]
 
 
-def test_negative_id_tensorflow_takes_it_we_reject(both):
+def test_negative_id_is_rejected_unlike_in_tensorflow(both):
     pair = both([5, 1])
     theirs, ours = pair.apply([-1, 2], [[1], [2]])
     assert theirs is None
@@ -120,7 +120,7 @@ def test_negative_id_tensorflow_takes_it_we_reject(both):
         ([1], [[1, 2]], "expected values dim 1 to be 1, got 2"),
     ],
 )
-def test_stale_gradient_with_a_fault_tensorflow_does_not_look_we_reject(both, ids, values, message):
+def test_invalid_stale_gradient_raises_unlike_in_tensorflow(both, ids, values, message):
     pair = both([5, 1])
     pair.set_step(3)
     theirs, ours = pair.apply(ids, values, local_step=2)
@@ -129,7 +129,7 @@ def test_stale_gradient_with_a_fault_tensorflow_does_not_look_we_reject(both, id
     assert pair.count() == (0, 0)
 
 
-def test_local_step_of_one_entry_tensorflow_reports_and_counts_we_change_nothing(both):
+def test_gradient_with_a_vector_local_step_is_not_counted_unlike_in_tensorflow(both):
     pair = both([5, 1])
     theirs, ours = pair.apply([1], [[1]], local_step=[0])
     assert "local_step must be scalar" in theirs
@@ -137,7 +137,7 @@ def test_local_step_of_one_entry_tensorflow_reports_and_counts_we_change_nothing
     assert pair.count() == (1, 0)
 
 
-def test_empty_gradient_of_any_row_shape_tensorflow_rejects_we_take_it(both):
+def test_empty_gradient_is_accepted_for_any_row_shape_unlike_in_tensorflow(both):
     pair = both([5, 2])
     theirs, ours = pair.apply([], [])
     assert theirs == "Shape mismatch: expected values rank at least 2, got 1"
@@ -145,7 +145,7 @@ def test_empty_gradient_of_any_row_shape_tensorflow_rejects_we_take_it(both):
     assert pair.count() == (0, 1)
 
 
-def test_grad_shape_with_unknown_dims_tensorflow_compares_minus_one_we_do_not(both):
+def test_grad_shape_may_have_unknown_dims_unlike_in_tensorflow(both):
     pair = both([5, 2])
     theirs, ours = pair.apply([1], [[1, 2]], grad_shape=[-1, 2])
     assert theirs == "Shape mismatch: expected shape dim 0 to be 5, got -1"
@@ -159,7 +159,7 @@ def test_grad_shape_with_unknown_dims_tensorflow_compares_minus_one_we_do_not(bo
         ([7], [6, 3], "Shape mismatch: index of slice 0 exceeded limits of shape; index is 7 exceeded 6"),
     ],
 )
-def test_grad_shape_without_declared_shape_tensorflow_ignores_it_we_check(both, ids, grad_shape, message):
+def test_grad_shape_is_checked_without_a_declared_shape_unlike_in_tensorflow(both, ids, grad_shape, message):
     pair = both(None)
     theirs, ours = pair.apply(ids, [[1, 2, 3]], grad_shape=grad_shape)
     assert theirs is None
@@ -167,7 +167,7 @@ def test_grad_shape_without_declared_shape_tensorflow_ignores_it_we_check(both, 
     assert pair.count() == (1, 0)
 
 
-def test_dense_shape_of_no_dims_tensorflow_means_scalars_we_mean_no_constraint(both):
+def test_empty_dense_shape_allows_any_shape_unlike_in_tensorflow(both):
     pair = both([], kind="dense")
     theirs, ours = pair.apply(None, [1, 2])
     assert theirs == "Shape mismatch: expected [], got [2]"

@@ -1,4 +1,4 @@
-"""Is what TensorFlow did, as recorded, what this library does? Bit for bit, without TensorFlow."""
+"""This library reproduces TensorFlow's recorded results bitwise. These tests do not need TensorFlow."""
 
 import collections
 import copy
@@ -19,7 +19,7 @@ BY_CONFIG = collections.defaultdict(list)
 for _program, _trace in RECORDED:
     BY_CONFIG[_program.config].append((_program, _trace))
 
-# Programs are full of gradients that come late on purpose.
+# The programs contain many stale gradients on purpose.
 pytestmark = [
     pytest.mark.arithmetic,
     pytest.mark.no_ray,
@@ -40,7 +40,7 @@ MESSAGES = {
     "dense": r"Shape mismatch: expected \[.*\], got \[.*\]",
     "num_required": r"Argument num_required must be positive, but was (0|-\d)",
 }
-"""Every way to refuse that we have in common with TensorFlow."""
+"""The patterns of all error messages that we share with TensorFlow."""
 
 
 def faults_of(program, make, trace):
@@ -49,12 +49,12 @@ def faults_of(program, make, trace):
 
 
 @pytest.mark.parametrize("config", BY_CONFIG)
-def test_recorded_programs_when_replayed_give_bitwise_identical_results(config, make):
+def test_replayed_programs_give_bitwise_identical_results(config, make):
     faults = [line for program, trace in BY_CONFIG[config] for line in faults_of(program, make, trace)]
     assert not faults, "\n".join(faults)
 
 
-def test_recorded_file_holds_enough_of_every_kind():
+def test_recording_covers_every_configuration_and_outcome():
     assert ABOUT["tensorflow"].startswith("2.")
     assert ABOUT["programs"] == len(RECORDED) >= 500
     kinds = collections.Counter(program.kind for program, _ in RECORDED)
@@ -67,14 +67,14 @@ def test_recorded_file_holds_enough_of_every_kind():
 
 
 @pytest.mark.parametrize("kind", MESSAGES)
-def test_recorded_file_holds_every_rejection(kind):
+def test_recording_covers_every_error_message(kind):
     errors = [entry["error"] for _, trace in RECORDED for entry in trace if "error" in entry]
     assert sum(bool(re.fullmatch(MESSAGES[kind], error)) for error in errors) >= 10
     assert all(any(re.fullmatch(pattern, error) for pattern in MESSAGES.values()) for error in errors)
 
 
 def rounded(program):
-    """Return a program with its floats in few digits: the last bits of a power are the processor's."""
+    """Return a program with its floats rounded, because the last bits of a power depend on the CPU."""
 
     def plain(value):
         if not isinstance(value, dict):
@@ -85,16 +85,15 @@ def rounded(program):
     return dataclasses.replace(program, steps=steps)
 
 
-def test_recorded_programs_are_those_of_the_generator():
-    # NumPy may change its streams of random numbers; a new recording then, not a failure here.
+def test_generator_reproduces_the_recorded_programs():
+    # A newer NumPy may change its random streams. That calls for a new recording, and is not a failure.
     if int(np.__version__.split(".")[0]) > int(ABOUT["numpy"].split(".")[0]):
         pytest.skip(f"recorded with NumPy {ABOUT['numpy']}: another generation of its random numbers")
     for program, _ in RECORDED[:60]:
         assert rounded(generate(ABOUT["seed"], program.number)) == rounded(program)
 
 
-def test_differences_when_one_bit_or_count_or_word_is_wrong_names_it(make):
-    """The comparison sees what it is there to see."""
+def test_comparison_reports_a_wrong_bit_count_or_message(make):
 
     def first(entries, wanted):
         return next(entry for entry in entries if wanted(entry))

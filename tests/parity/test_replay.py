@@ -1,4 +1,4 @@
-"""The replay finds an op's own words in an error of TensorFlow."""
+"""The replay extracts an op's own message from a TensorFlow error."""
 
 from types import SimpleNamespace
 
@@ -11,7 +11,7 @@ LOGS = "\nRecent warning and error logs:\n  W0000 Local rendezvous is aborting: 
 
 
 @pytest.mark.parametrize(("nodes", "logs"), [(["Take"], ""), (["Take", "Apply"], LOGS)], ids=["alone", "with logs"])
-def test_message_is_that_of_the_op(nodes, logs):
+def test_op_message_is_extracted_from_a_tensorflow_error(nodes, logs):
     places = "".join(map(PLACE.format, nodes))
     error = SimpleNamespace(message="Graph execution error:\n\n" + places + "its words\n\t [[{{node Take}}]]" + logs)
     assert _message(error) == "its words"

@@ -1,4 +1,4 @@
-"""The plain, obvious model of a round: lists and dicts, no locks, one caller."""
+"""A simple single-threaded reference model of an accumulator, built from lists and dicts."""
 
 from dataclasses import dataclass, field
 
@@ -13,7 +13,7 @@ class BelowWindow(Exception):
 
 @dataclass(frozen=True)
 class Gradient:
-    rows: tuple  # of (id, int), repeats allowed
+    rows: tuple  # Pairs of an id and an integer value. Ids may repeat.
     worker: object = None
 
 
@@ -96,13 +96,13 @@ class Model:
         return self.max_per_worker is not None and mine >= self.max_per_worker
 
     def begin_round(self, log):
-        """Begin a round with what is left of the last one, then what was deferred and has a place."""
+        """Start a round with the last round's leftover gradients, and then the deferred gradients that fit."""
         self.open, waiting, self.deferred = log, self.deferred, []
         for gradient in waiting:
             (self.deferred if self.is_full(self.open, gradient.worker) else self.open).append(gradient)
 
     def serve(self):
-        """Serve the oldest tickets as long as that is possible; return them with their batches."""
+        """Serve as many of the oldest tickets as possible, and return them with their batches."""
         served = []
         while self.queue:
             ticket = self.queue[0]

@@ -1,4 +1,4 @@
-"""Any sequence of calls, beside a plain model, compared after each rule."""
+"""A Hypothesis state machine that compares an accumulator with a reference model after every call."""
 
 import itertools
 
@@ -11,7 +11,7 @@ import gradquorum as gq
 from tests.property.plain_model import Batch, BelowWindow, Gradient, Model, Ticket
 from tests.support import TIMEOUT, assert_rows, available_engines, failing_merges
 
-pytestmark = pytest.mark.timeout(600)  # finding the smallest failing sequence takes its time
+pytestmark = pytest.mark.timeout(600)  # Shrinking a failing sequence can take long.
 
 NUM_ROWS = 6
 _names = itertools.count()
@@ -24,7 +24,7 @@ workers = st.sampled_from([None, 1, 2, "1", "a"])
 
 
 class Accumulator:
-    """How the machine speaks to two handles of one sparse accumulator."""
+    """The adapter through which the state machine drives the handles of one sparse accumulator."""
 
     def __init__(self, **options):
         self._options = {"shared_name": f"machine-{next(_names)}", **options}
@@ -65,7 +65,7 @@ class Accumulator:
 
 
 class Group(Accumulator):
-    """The same, to a group of a sparse and a dense member: the dense one has the sum of each gradient's values."""
+    """The adapter for a group with a sparse and a dense member. The dense member gets each gradient's total."""
 
     def open(self):
         members = {"rows": gq.SparseSpec("float64", (NUM_ROWS, 1)), "total": gq.DenseSpec("float64", (1,), "SUM")}
@@ -94,7 +94,7 @@ class Group(Accumulator):
 
 
 class Machine(RuleBasedStateMachine):
-    """One round, two handles, at most a few waiting takes."""
+    """A state machine with one accumulator, two handles, and at most three pending takes."""
 
     kind: type
     engine: str
@@ -117,7 +117,7 @@ class Machine(RuleBasedStateMachine):
             assert self.accepted == self.delivered + self.discarded + left
 
     def serve(self):
-        """Compare the waiting takes that the model serves now."""
+        """Check the result of each pending take that the model can now serve."""
         for ticket, batch in self.model.serve():
             self.subject.check(ticket.future.result(TIMEOUT), batch)
             self.delivered += len(batch.gradients)
@@ -162,7 +162,7 @@ class Machine(RuleBasedStateMachine):
                 self.subject.offer_bad(self.handles[at], kind)
 
     def queued(self, ticket):
-        """Let the model queue a take that does not wait; return its batch or None."""
+        """Run a non-blocking take on the model, and return its batch or None."""
         self.model.queue.append(ticket)
         served = self.model.serve()
         if not served:
@@ -233,7 +233,7 @@ class Machine(RuleBasedStateMachine):
     @precondition(lambda self: not self.model.queue)
     @rule(other=st.sampled_from(available_engines()))
     def restore_elsewhere(self, other):
-        """Go on with another round, on whichever engine, into which the state of this one was loaded."""
+        """Load the state into a new accumulator on any engine, and continue with that accumulator."""
         restored = self.kind(engine=other, **self.options)
         handles = [restored.open(), restored.open()]
         handles[0].load_state_dict(self.handles[0].state_dict())
@@ -286,7 +286,7 @@ for _kind, _engine in itertools.product([Accumulator, Group], available_engines(
     globals()[f"Test{_kind.__name__}On{_engine.title()}"] = _case(_kind, _engine)
 
 
-def test_model_batch_of_repeats_counts_a_gradient_once():
+def test_model_counts_a_gradient_with_repeated_ids_once():
     batch = Batch((Gradient(((1, 2), (1, 3))), Gradient(((1, 5),), "w")), 0)
     assert batch.sums() == ({1: 10}, {1: 2})
     assert batch.workers() == ("w",)

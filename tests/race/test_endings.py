@@ -1,4 +1,4 @@
-"""A take that ends by itself (timeout, cancel, close) races with the apply that decides it: one of the two wins."""
+"""A timeout, cancel or close races with the apply that completes the quorum, and exactly one of them wins."""
 
 import concurrent.futures
 import threading
@@ -15,7 +15,7 @@ def repetitions(repeats):
 
 
 class Race:
-    """Two calls in two threads, released at the same moment, by turns the one or the other first."""
+    """Two calls in two threads that a barrier releases at the same moment."""
 
     def __init__(self, first, second):
         gate = threading.Barrier(2)
@@ -33,7 +33,7 @@ def acc(make):
 
 
 def check_nothing_left(acc, accepted, taken):
-    """Whatever was accepted and not taken is still there, once."""
+    """Assert that each accepted gradient was either taken once or is still in the accumulator."""
     assert num_waiting(acc) == 0
     taken += [grad.num_gradients for grad in drain(acc)]
     assert sum(taken) == accepted
@@ -41,7 +41,7 @@ def check_nothing_left(acc, accepted, taken):
 
 
 @pytest.mark.parametrize("apply_first", [True, False])
-def test_timeout_racing_with_the_deciding_apply_is_one_or_the_other(acc, apply_first, repetitions):
+def test_take_timeout_racing_with_the_last_apply_loses_no_gradient(acc, apply_first, repetitions):
     taken, timed_out = [], 0
     for repetition in range(repetitions):
         timeout = (repetition % 30) * 1e-5
@@ -61,7 +61,7 @@ def test_timeout_racing_with_the_deciding_apply_is_one_or_the_other(acc, apply_f
 
 
 @pytest.mark.parametrize("apply_first", [True, False])
-def test_timeout_of_a_future_racing_with_the_deciding_apply_is_one_or_the_other(acc, apply_first, repetitions):
+def test_future_timeout_racing_with_the_last_apply_loses_no_gradient(acc, apply_first, repetitions):
     taken = []
     for repetition in range(repetitions):
         future = acc.submit_take(1, timeout=(repetition % 30) * 2e-5 if apply_first else 1e-4)
@@ -75,7 +75,7 @@ def test_timeout_of_a_future_racing_with_the_deciding_apply_is_one_or_the_other(
 
 
 @pytest.mark.parametrize("apply_first", [True, False])
-def test_cancel_racing_with_the_deciding_apply_is_one_or_the_other(acc, apply_first, repetitions):
+def test_cancel_racing_with_the_last_apply_loses_no_gradient(acc, apply_first, repetitions):
     taken = []
     for _ in range(repetitions):
         future = acc.submit_take(1)
@@ -93,7 +93,7 @@ def test_cancel_racing_with_the_deciding_apply_is_one_or_the_other(acc, apply_fi
 
 @pytest.mark.parametrize("apply_first", [True, False])
 @pytest.mark.parametrize("form", ["take", "future"])
-def test_close_racing_with_the_deciding_apply_delivers_or_reports_every_gradient(make, apply_first, form, repetitions):
+def test_close_racing_with_the_last_apply_delivers_or_reports_every_gradient(make, apply_first, form, repetitions):
     for _ in range(repetitions):
         acc = make.sparse("float64", (5, 1))
         taking = Call(acc.take_grad, 1) if form == "take" else None
@@ -116,7 +116,7 @@ def test_close_racing_with_the_deciding_apply_delivers_or_reports_every_gradient
         assert accepted == delivered + discarded
 
 
-def test_close_of_one_handle_racing_with_the_other_s_take_loses_nothing(make, repetitions):
+def test_close_racing_with_a_take_on_another_handle_loses_nothing(make, repetitions):
     for _ in range(repetitions // 3):
         name = make.shared_name()
         one, other = (make.sparse("float64", (5, 1), shared_name=name) for _ in range(2))
@@ -162,7 +162,7 @@ def test_publish_racing_with_wait_published_wakes_it(acc, repetitions):
         assert race.calls[1].result() == step
 
 
-def test_leave_racing_with_a_new_take_ends_it(make, repetitions):
+def test_take_racing_with_the_last_worker_leaving_raises_unavailable(make, repetitions):
     for _ in range(repetitions // 3):
         acc = make.sparse("float64", (5, 1), expected_workers=1, max_per_worker=1)
         worker = acc.worker("w")
@@ -172,7 +172,7 @@ def test_leave_racing_with_a_new_take_ends_it(make, repetitions):
 
 
 @pytest.mark.slow
-def test_future_of_the_shortest_of_timeouts_always_ends(acc, switch_often, repeats):
+def test_future_with_a_tiny_timeout_always_times_out(acc, switch_often, repeats):
     futures = [acc.submit_take(1, timeout=(repetition % 50) * 1e-6) for repetition in range(repeats(2000))]
     for future in futures:
         assert isinstance(future.exception(TIMEOUT), gq.DeadlineExceededError)

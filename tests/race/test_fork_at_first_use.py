@@ -1,4 +1,4 @@
-"""A fork while another thread makes the first call of all: the child must be able to make calls, too."""
+"""A child that is forked while another thread makes the first native call can still use the native module."""
 
 import os
 import shutil
@@ -27,7 +27,7 @@ int __register_atfork(void (*prepare)(void), void (*parent)(void), void (*child)
   return real(prepare, parent, child, handle);
 }
 """
-"""Makes the moment last a second in which what the core shares between threads is half made."""
+"""A preloaded library that stretches to one second the window in which the core's shared state is half initialized."""
 
 PROGRAM = """
 import ctypes, os, signal, threading, time
@@ -58,6 +58,6 @@ def test_child_forked_during_the_first_call_of_another_thread_works(tmp_path):
     library = tmp_path / "slow.so"
     subprocess.run(["cc", "-shared", "-fPIC", "-x", "c", "-", "-o", library, "-ldl"], input=SLOW, text=True, check=True)
     loaded = " ".join([*os.environ.get("LD_PRELOAD", "").split(), str(library)])
-    ignored = "ignore:This process:DeprecationWarning"  # that it forks while it has threads is the point
+    ignored = "ignore:This process:DeprecationWarning"  # The test forks a multithreaded process on purpose.
     command = [sys.executable, "-W", ignored, "-c", PROGRAM]
     subprocess.run(command, env={**os.environ, "LD_PRELOAD": loaded}, check=True, timeout=60)

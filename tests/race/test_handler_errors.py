@@ -1,7 +1,7 @@
-"""Whatever a signal handler raises, and at whatever moment of a call, comes out of that call and ends nothing else.
+"""An exception from a signal handler propagates from any point of a call, and leaves the accumulator usable.
 
-CPython lets handlers run where a Python function begins and after calls of C functions. A profile function can raise at
-the same moments, one after the other.
+CPython runs signal handlers on entry to a Python function and after calls of C functions. The test uses a profile
+function to raise at each of those points in turn.
 """
 
 import contextlib
@@ -16,11 +16,11 @@ from tests.support import TIMEOUT, accept, slow_beyond_local
 
 
 class HandlerError(IndexError, ValueError, RuntimeError):
-    """All that our calls catch of what they call themselves."""
+    """An error of every type that the library catches internally."""
 
 
 def raised_at(moment, error, call):
-    """Make a call in which that error is raised at that moment; return what came out, and whether it came to that."""
+    """Run `call`, raising `error` at event number `moment`. Return the exception, and whether that event occurred."""
     left = moment
 
     def handle(frame, event, _):
@@ -30,7 +30,7 @@ def raised_at(moment, error, call):
             if left == -1:
                 raise error
 
-    gc.disable()  # there Python drops some errors without a word
+    gc.disable()  # Python silently drops some errors during garbage collection.
     sys.setprofile(handle)
     try:
         call()
@@ -43,8 +43,8 @@ def raised_at(moment, error, call):
 
 
 @slow_beyond_local
-def test_error_of_a_signal_handler_comes_out_of_any_moment_of_a_call_and_ends_nothing_else(make, monkeypatch):
-    printed = []  # what Python does with an error in a finalizer
+def test_signal_handler_error_propagates_and_leaves_the_accumulator_usable(make, monkeypatch):
+    printed = []  # Python only prints an error that is raised in a finalizer.
     monkeypatch.setattr(sys, "unraisablehook", printed.append)
     acc, ids, rows = make.sparse("float64", (None, 1)), np.arange(9000), np.ones((9000, 1))
 
@@ -62,6 +62,6 @@ def test_error_of_a_signal_handler_comes_out_of_any_moment_of_a_call_and_ends_no
         assert error in (caught, *(each.exc_value for each in printed)), f"at moment {moment}"
         printed.clear()
         accept(acc, [0], [1.0])
-        acc.take_grad(1, timeout=TIMEOUT)  # no take that has ended stands before it
+        acc.take_grad(1, timeout=TIMEOUT)  # No interrupted take may still be ahead of this one in the queue.
     assert moment > 50
-    gc.collect()  # sockets that were never closed because of an error: Python says so, which is no matter here
+    gc.collect()  # The errors can leave sockets unclosed. Collect them here, where their warnings do not matter.

@@ -1,8 +1,8 @@
-"""Ctrl-C interrupts a waiting take at once in the main thread, and loses nothing (docs/guarantees.md, "Take").
+"""Ctrl-C interrupts a blocked take in the main thread at once, and loses nothing (docs/guarantees.md, "Take").
 
-An interval timer raises KeyboardInterrupt at random moments of a take, thousands of times. CPython looks at signals at
-function entries, backward jumps and after calls of C functions: so nothing comes between the return of `take_grad`
-and the statement after the assignment, and what was returned is in our hands.
+An interval timer raises KeyboardInterrupt at random points of a take, thousands of times. CPython checks for signals
+only at function entries, at backward jumps and after calls of C functions. So no interrupt can come between the return
+of `take_grad` and the statement after the assignment, and the test never loses a returned result.
 """
 
 import gc
@@ -33,14 +33,14 @@ from tests.support import (
 
 pytestmark = [
     pytest.mark.skipif(not hasattr(signal, "setitimer"), reason="needs setitimer"),
-    pytest.mark.timeout(method="thread"),  # the other method needs the timer and the signal that we use
-    # An interrupt during a weak reference's callback is printed and dropped by Python: no harm, and not ours.
+    pytest.mark.timeout(method="thread"),  # The signal method would need the timer and the signal that these tests use.
+    # Python prints and drops an interrupt during a weakref callback. That is harmless, and outside our control.
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]
 
 
 class Interrupts:
-    """While entered: KeyboardInterrupts at random moments, only while `armed`, from a handler that takes its time."""
+    """A context manager that raises KeyboardInterrupt at random times while `armed`. Its handler can be slow."""
 
     def __init__(self, seed, longest=3e-4, handler_seconds=0.0):
         self._random = random.Random(seed)
@@ -51,20 +51,21 @@ class Interrupts:
         self.count = 0
 
     def _again(self):
-        if self._goes_on:  # else the handler of a last alarm would set the next, which nobody handles
+        if self._goes_on:  # Otherwise the last alarm's handler would schedule another alarm, which has no handler.
             signal.setitimer(signal.ITIMER_REAL, self._random.uniform(1e-6, self._longest))
 
     def _on_alarm(self, signum, frame):
         self._again()
         if self.armed:
-            self.armed = False  # one at a time: the handler of the test must run to its end
+            self.armed = False  # Raise only once, so that the test's except clause can finish.
             self.count += 1
             if self._handler_seconds:
-                time.sleep(self._handler_seconds)  # others go on
+                time.sleep(self._handler_seconds)  # Other threads run in the meantime.
             raise KeyboardInterrupt
 
     def __enter__(self):
-        self._callbacks, gc.callbacks[:] = list(gc.callbacks), []  # an interrupt in one of them is only printed
+        # Python only prints an interrupt that is raised in a GC callback.
+        self._callbacks, gc.callbacks[:] = list(gc.callbacks), []
         self._before = signal.signal(signal.SIGALRM, self._on_alarm)
         self._goes_on = True
         self._again()
@@ -73,13 +74,13 @@ class Interrupts:
     def __exit__(self, *exception):
         self.armed = self._goes_on = False
         signal.setitimer(signal.ITIMER_REAL, 0)
-        time.sleep(1e-3)  # what is on its way is ours
+        time.sleep(1e-3)  # Let a pending alarm reach our handler.
         signal.signal(signal.SIGALRM, self._before)
         gc.callbacks[:] = self._callbacks
 
 
 class Appliers:
-    """Threads that apply gradients without end; each row of a round is a sum of ones, kept exactly."""
+    """Threads that apply gradients until stopped. All values are ones, so the sums are exact."""
 
     def __init__(self, offer, count=2):
         self._stop = threading.Event()
@@ -101,7 +102,7 @@ class Appliers:
 
 
 def interrupted_takes(num_interrupts, seed, take, **interrupts):
-    """Call `take()` until so many interrupts have come; return what it returned and how many came."""
+    """Call `take()` until it has been interrupted `num_interrupts` times. Return its results and that count."""
     results, deadline = [], time.monotonic() + 4 * TIMEOUT
     with Interrupts(seed, **interrupts) as interrupts:
         while interrupts.count < num_interrupts and time.monotonic() < deadline:
@@ -123,7 +124,7 @@ def offer_row(acc):
 
 
 def assert_each_is_taken_once(acc, results, accepted):
-    """Take what is left, and check that each gradient accepted is in one result, and each step has one."""
+    """Take the remaining gradients, and assert that each accepted gradient and each step is in exactly one result."""
     while acc.num_undelivered or acc.num_accumulated():
         results.append(acc.take_grad(1, timeout=TIMEOUT))
     assert sum(grad.num_gradients for grad in results) == accepted
@@ -132,7 +133,7 @@ def assert_each_is_taken_once(acc, results, accepted):
 
 
 LEAST_INTERRUPTS = 60
-NUM_INTERRUPTS = [LEAST_INTERRUPTS, pytest.param(12_000, marks=pytest.mark.soak)]  # about a minute
+NUM_INTERRUPTS = [LEAST_INTERRUPTS, pytest.param(12_000, marks=pytest.mark.soak)]  # The soak case takes about a minute.
 
 
 @pytest.mark.parametrize("num_interrupts", NUM_INTERRUPTS)
@@ -195,7 +196,7 @@ def test_ctrl_c_at_any_moment_of_a_group_take_keeps_members_together(make):
     assert sum(taken.num_gradients for taken in results) == accepted
 
 
-def test_ctrl_c_while_takes_of_others_wait_leaves_their_turn_to_them(make):
+def test_ctrl_c_loses_nothing_while_another_thread_also_takes(make):
     acc = make.sparse("float64", (2, 1), reduction_type="SUM")
     stop, others = threading.Event(), []
 
@@ -226,13 +227,13 @@ def test_ctrl_c_interrupts_a_waiting_take_at_once(make):
         blocks_until(acc, lambda: acc.take_grad(1), lambda: os.kill(os.getpid(), signal.SIGINT))
     assert time.monotonic() - started < TIMEOUT
     accept(acc, [0], [1.0])
-    assert (acc.num_accumulated(), acc.global_step) == (1, 0)  # nobody waits any more
+    assert (acc.num_accumulated(), acc.global_step) == (1, 0)  # The interrupted take has left the queue.
     assert acc.take_grad(1, timeout=0).num_gradients == 1
 
 
 @pytest.fixture
 def alarm():
-    """Let a call be interrupted soon by a TimeoutError, as programs do to limit its time."""
+    """Yield a function that schedules a TimeoutError from a signal handler, as programs do to time out a call."""
 
     def give_up(signum, frame):
         raise TimeoutError("given up")
@@ -243,8 +244,9 @@ def alarm():
     signal.signal(signal.SIGALRM, before)
 
 
-@pytest.mark.parametrize("target", [name for name in TARGETS if name != "ray"], indirect=True)  # raises another
-def test_timeout_error_of_a_signal_handler_comes_out_of_a_wait_and_ends_nothing_else(make, alarm):
+# Ray raises a different error.
+@pytest.mark.parametrize("target", [name for name in TARGETS if name != "ray"], indirect=True)
+def test_signal_handler_timeout_propagates_from_a_wait_and_breaks_nothing(make, alarm):
     acc = make.sparse("float64", (2, 1))
     alarm()
     with pytest.raises(TimeoutError, match=r"^given up$"):
@@ -255,12 +257,12 @@ def test_timeout_error_of_a_signal_handler_comes_out_of_a_wait_and_ends_nothing_
 
 @pytest.mark.parametrize("backlog", [0, 1], ids=["not accepted", "accepted, not answered"])
 @pytest.mark.linux
-def test_timeout_error_of_a_signal_handler_comes_out_of_connecting(tmp_path, alarm, backlog):
+def test_signal_handler_timeout_propagates_from_connect(tmp_path, alarm, backlog):
     path = str(tmp_path / "silent")
     with socket.socket(socket.AF_UNIX) as listener, socket.socket(socket.AF_UNIX) as first:
         listener.bind(path)
         listener.listen(backlog)
-        first.connect(path)  # no more fit into a line of none
+        first.connect(path)  # With a backlog of 0, this connection fills the listen queue.
         alarm()
         with pytest.raises(TimeoutError, match=r"^given up$"):
             gq.connect(path, b"key")
@@ -283,7 +285,7 @@ def test_ctrl_c_of_the_oldest_take_lets_the_next_be_served_at_once(make):
     assert call.result().result(TIMEOUT).num_gradients == 1
 
 
-def test_ctrl_c_of_an_apply_that_waits_for_room_leaves_nothing_that_counts_later(make):
+def test_blocked_apply_interrupted_by_ctrl_c_is_never_counted(make):
     acc = make.sparse("float64", (2, 1), max_bytes=20, on_full="block")
     accept(acc, [0], [1.0])
 
@@ -296,18 +298,18 @@ def test_ctrl_c_of_an_apply_that_waits_for_room_leaves_nothing_that_counts_later
         acc.apply_grad([1], [[1.0]], local_step=None)
     call.result()
     assert acc.take_grad(1, timeout=TIMEOUT).num_gradients == 1
-    wait_for_servers()  # from now on there is room
+    wait_for_servers()  # From here on, the budget has room for the interrupted gradient.
     wait_until(lambda: not num_blocked(acc))
     assert acc.num_accumulated() == 0
 
 
 @pytest.mark.slow
-def test_ctrl_c_while_a_thread_of_ours_starts_comes_out_as_it_is():
+def test_ctrl_c_during_a_thread_start_raises_keyboard_interrupt():
     _, count = interrupted_takes(1000, 1, lambda: Daemon(int, "test").start(), handler_seconds=1e-4)
     assert count >= LEAST_INTERRUPTS
 
 
-def test_a_thread_that_the_system_rejects_raises_runtime_error(monkeypatch):
+def test_failed_thread_start_raises_runtime_error(monkeypatch):
     start = "_start_joinable_thread" if sys.version_info >= (3, 13) else "_start_new_thread"
     monkeypatch.setattr(threading, start, lambda *arguments, **options: fail())
 
@@ -317,5 +319,5 @@ def test_a_thread_that_the_system_rejects_raises_runtime_error(monkeypatch):
     with pytest.raises(RuntimeError, match="can't start new thread"):
         try:
             raise ValueError
-        except ValueError:  # an error that is being handled is not why
+        except ValueError:  # An unrelated exception that is being handled must not be mistaken for the cause.
             Daemon(int, "test").start()

@@ -51,7 +51,7 @@ def test_ctrl_c_in_a_with_statement_leaves_the_lock_free(new):
     assert is_free(lock)
 
 
-def test_ctrl_c_while_a_lock_is_tried_leaves_it_free():
+def test_ctrl_c_during_try_acquire_leaves_the_lock_free():
     lock = new_lock()
 
     def enter():
@@ -63,7 +63,7 @@ def test_ctrl_c_while_a_lock_is_tried_leaves_it_free():
     assert is_free(lock)
 
 
-def test_ctrl_c_while_a_future_is_polled_does_not_keep_it_from_its_result(make):
+def test_future_still_completes_after_ctrl_c_during_polling(make):
     acc = make.sparse("float64", (2, 1))
     future = acc.submit_take(1)
 
@@ -77,14 +77,14 @@ def test_ctrl_c_while_a_future_is_polled_does_not_keep_it_from_its_result(make):
     assert Call(future.result, TIMEOUT).result().num_gradients == 1
 
 
-def test_ctrl_c_while_takes_are_submitted_and_cancelled_leaves_timeouts_working(make):
+def test_timeouts_still_work_after_ctrl_c_during_submit_and_cancel(make):
     acc = make.sparse("float64", (2, 1))
     interrupt(lambda: acc.submit_take(1, timeout=0.05).cancel(), 100)
     error = Call(lambda: acc.submit_take(1, timeout=0.001).exception(TIMEOUT)).result()
     assert isinstance(error, gq.DeadlineExceededError)
 
 
-def test_ctrl_c_while_handles_open_work_and_close_lets_other_threads_in(make):
+def test_ctrl_c_while_using_a_handle_does_not_block_other_threads(make):
     kept = [make.sparse("float64", (2, 1), shared_name="busy") for _ in range(8)]
 
     def work():
@@ -98,15 +98,15 @@ def test_ctrl_c_while_handles_open_work_and_close_lets_other_threads_in(make):
     assert not kept[0].closed
 
 
-def test_ctrl_c_in_a_run_of_sync_replicas_lets_the_next_one_begin():
+def test_sync_replicas_can_run_again_after_ctrl_c():
     acc = gq.SparseConditionalAccumulator("float64", (2, 1), expected_workers=1, max_per_worker=1)
     with gq.SyncReplicas(acc, 1, num_workers=1, update=lambda gradient, step: None) as sync:
         interrupt(lambda: sync.run(0))
         assert Call(sync.run, 0).result() == 0
 
 
-def test_ctrl_c_while_a_thread_is_registered_lets_other_threads_begin(monkeypatch):
-    def leak(thread):  # what CPython 3.14 does, a few times in a thousand interrupts of a start
+def test_ctrl_c_during_thread_registration_releases_the_threading_lock(monkeypatch):
+    def leak(thread):  # CPython 3.14 leaks this lock in a few of every thousand interrupted thread starts.
         threading._active_limbo_lock.acquire()
         raise KeyboardInterrupt
 
@@ -117,7 +117,7 @@ def test_ctrl_c_while_a_thread_is_registered_lets_other_threads_begin(monkeypatc
         threading._active_limbo_lock.release()
 
 
-def test_lock_of_a_key_keeps_others_out_although_only_its_block_has_it():
+def test_key_lock_is_exclusive_while_only_the_with_block_references_it():
     locks = KeyLocks()
     with locks["a"]:
         assert not Call(lambda: locks["a"].acquire(False)).result()
@@ -145,7 +145,7 @@ def may_jump_back_conditionally(node):
 
 
 def unprotected_jumps(code):
-    """Yield the lines at which this Python jumps back from outside of all blocks into one."""
+    """Yield the lines where this Python's bytecode jumps backward from unprotected code into a protected block."""
     bytecode = dis.Bytecode(code)
     protected = {offset for entry in bytecode.exception_entries for offset in range(entry.start, entry.end)}
     for jump in bytecode:

@@ -1,4 +1,4 @@
-"""The call that reaches the quorum closes the round, also when calls race without a pause."""
+"""The call that reaches the quorum closes the round, even when calls race or come back to back."""
 
 import itertools
 import threading
@@ -29,7 +29,7 @@ def repetitions(repeats):
 
 
 def take_in_thread(acc, number, *, after=0):
-    """Start a blocking take and return once it waits behind `after` others."""
+    """Start a blocking take, and return once it is queued behind `after` other takes."""
     call = Call(acc.take_grad, number, timeout=TIMEOUT)
     wait_for_waiters(acc, after + 1)
     return call
@@ -60,13 +60,13 @@ def test_late_gradient_is_stale_in_every_repetition(acc, form, repetitions):
 
 @pytest.fixture(autouse=True)
 def expected_warnings(recwarn):
-    """A gradient of step 0 is dropped in these tests on purpose."""
+    """Ignore the warning about the stale gradients that these tests send on purpose."""
     warnings.simplefilter("ignore", gq.StaleGradientWarning)
 
 
 @pytest.mark.parametrize("first", [0, 1, 2])
-def test_of_three_threads_exactly_two_are_in(acc, first, repetitions):
-    """Whoever comes first: two are accepted, the third is stale, and the mean is that of the two."""
+def test_quorum_of_two_accepts_exactly_two_of_three_racing_threads(acc, first, repetitions):
+    """In any order, two gradients are accepted and averaged, and the third is stale."""
     values = (1.0, 3.0, 100.0)
     for _ in range(repetitions // 5):
         take = acc.submit_take(2)
@@ -100,7 +100,7 @@ def test_four_applies_back_to_back_serve_both_takes_in_order(acc, form, repetiti
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations([1, 2, 3])), ids=str)
-def test_takes_of_all_sizes_are_served_in_the_order_they_came(acc, order):
+def test_takes_of_any_size_are_served_in_arrival_order(acc, order):
     takes = [take_in_thread(acc, number, after=i) for i, number in enumerate(order)]
     value, expected = 0, []
     for number in order:
@@ -123,8 +123,8 @@ def test_first_take_timing_out_lets_the_second_be_served_at_once(acc):
         assert_rows(second.result(TIMEOUT), [0], [1.0])
 
 
-def test_many_takers_and_appliers_every_gradient_is_in_exactly_one_take(make):
-    """Each gradient is a row of its own id: one that came twice, or never, shows."""
+def test_each_gradient_is_in_exactly_one_take_with_many_threads(make):
+    """Each gradient has a unique id, so a duplicated or lost gradient is visible in the results."""
     acc = make.sparse("float64", None, reduction_type="SUM")
     total, takers, appliers = 900, 3, 3
     taken, numbers = [], itertools.count()

@@ -1,4 +1,4 @@
-"""Eight threads, a switch interval of 1 microsecond, exact totals on integers stored as floats."""
+"""Totals stay exact with eight threads and a switch interval of 1 microsecond. Values are integers stored as floats."""
 
 import random
 import threading
@@ -11,7 +11,7 @@ import gradquorum as gq
 from tests.support import TIMEOUT, Call
 
 NUM_APPLIES = [150, pytest.param(10_000, marks=pytest.mark.soak)]
-"""Calls that each thread makes."""
+"""The number of calls that each thread makes."""
 NUM_ROWS = 50
 
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.usefixtures("switch_often")
 
 
 class Tally:
-    """What one thread offered: the sum of each row, and how many gradients were accepted."""
+    """One thread's accepted gradients: their number, and the sum for each row."""
 
     def __init__(self):
         self.sums = np.zeros(NUM_ROWS)
@@ -34,7 +34,7 @@ class Tally:
 
 
 def run_workers(work, count=8):
-    """Run `work(number, tally)` in threads; return their tallies."""
+    """Start `work(number, tally)` in `count` threads, and return the tallies and the calls."""
     tallies = [Tally() for _ in range(count)]
     calls = [Call(work, number, tally) for number, tally in enumerate(tallies)]
     return tallies, calls
@@ -135,7 +135,7 @@ def test_totals_with_cancels_timeouts_and_discards_are_exact(make, num_applies):
 
 
 @pytest.mark.parametrize("num_applies", NUM_APPLIES)
-def test_totals_under_a_budget_that_blocks_are_exact(make, num_applies):
+def test_totals_with_a_blocking_memory_budget_are_exact(make, num_applies):
     acc = make.sparse("float64", None, reduction_type="SUM", max_bytes=20_000, on_full="block")
     rows = np.ones((10, 16))
     total, taken = [0, 0.0], threading.Event()
@@ -148,7 +148,7 @@ def test_totals_under_a_budget_that_blocks_are_exact(make, num_applies):
                 tally.accepted += bool(acc.apply_grad(indices, rows, local_step=None, timeout=0.05))
             except gq.DeadlineExceededError:
                 continue
-            except gq.ResourceExhaustedError:  # the waiting take could not be satisfied within the budget
+            except gq.ResourceExhaustedError:  # The pending take cannot reach its quorum within the budget.
                 continue
 
     def take():

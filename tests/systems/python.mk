@@ -34,7 +34,7 @@ $(ARM)/.installed: $(NATIVE_INPUTS) $(PYTHON_SOURCES) $(ARM)/.packages
 
 # QEMU 7 may crash if a forked child starts a thread.
 NOT_EMULATED := contract/test_fork.py targets/process/test_forks.py \
-                tables/test_shared_table.py::test_handle_goes_through_queues_and_on_from_there
+                tables/test_shared_table.py::test_handle_can_be_sent_through_queues_and_back
 # QEMU ignores the madvise call that frees shared pages, drops the errors of posix_spawn, and changes a child's signals.
 NOT_EMULATED += targets/process/test_memory.py::test_reclaim_removes_a_block_and_frees_its_pages \
                 launcher/test_command.py::test_bad_input_gets_one_line_and_a_failing_status[./train.sh \

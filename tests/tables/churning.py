@@ -1,4 +1,4 @@
-"""A keyed table whose ids come and go, and programs with it: ``python -m tests.tables.churning NAME``."""
+"""Helpers and programs for a keyed table with constantly changing ids: ``python -m tests.tables.churning NAME``."""
 
 import collections
 import os
@@ -30,13 +30,13 @@ def update(table, ids, value=0.0):
 
 
 def churn(table, num_updates, size=500):
-    """Update the steady ids, and ids that never come back, by zeros: each row stays the drawn one."""
+    """Update the steady ids and a batch of one-time ids with zero gradients, so each row keeps its initial value."""
     for _ in range(num_updates):
         update(table, np.concatenate([STEADY, np.arange(size) + table.clock * size]))
 
 
 def check_lookup(table, size=500):
-    """An id has its own row or none, and the steady ones have theirs."""
+    """Assert that each id returns its own row or zeros, and that all steady ids are present."""
     ids = np.concatenate([STEADY, np.arange(max(table.clock - 30, 0) * size, (table.clock + 2) * size, 7)])
     rows = table.lookup(ids, draws_missing=False)
     is_there = rows[:, 0] != 0
@@ -49,7 +49,7 @@ def num_bytes(table):
 
 
 def killed_readers():
-    """Two readers at a time read while the table grows, and then while it is swept. Each is killed in its turn."""
+    """Run two readers at a time while the table grows and is swept, and kill each reader in turn."""
     table, readers, (has_read, tell) = make(evict_after=25), collections.deque(), os.pipe()
     churn(table, 1)
     for number in range(101):
@@ -66,7 +66,7 @@ def killed_readers():
 
 
 def read_until_killed(table, tell):
-    signal.alarm(60)  # if the writer has failed
+    signal.alarm(60)  # This ends the reader if the writer has failed.
     try:
         reader = KeyedTable(TableLayout(table.layout.spec), get_engine(None), table.handle)
     finally:
@@ -76,7 +76,7 @@ def read_until_killed(table, tell):
 
 
 def limited_address_space():
-    """Rows and state fill over half of what `ulimit -v` leaves. The update that does not fit changes nothing."""
+    """Check that a table fills over half of the room under `ulimit -v`, and that the failing update changes nothing."""
     import resource  # Windows lacks it.
 
     table, room = make(256), 100 << 20

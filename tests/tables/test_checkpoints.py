@@ -1,4 +1,4 @@
-"""Checkpoints of `Parameters`: the same bits afterwards, the old one or the new one, and damage is refused."""
+"""Checkpoints of `Parameters` restore bitwise identical state, are saved atomically, and are rejected if damaged."""
 
 import errno
 import itertools
@@ -43,7 +43,7 @@ def trained(num_steps, members=MEMBERS, optimizers=OPTIMIZERS, target=None, **op
 
 
 def future_of(params):
-    """Return the step and the rows two steps on, which show the optimizers' state, too."""
+    """Train for two more steps, and return the step and the rows, which then also reflect the optimizer state."""
     train(params, 2)
     return params.step, {name: params.export(name).tobytes() for name in MEMBERS}
 
@@ -66,13 +66,13 @@ def test_loaded_parameters_continue_bitwise_identically_on_another_target(tmp_pa
     assert future_of(loaded) == future_of(trained(3))
 
 
-def test_format_1_loads_whole():
+def test_format_1_checkpoint_restores_rows_and_optimizer_state():
     params = trained(0, seed=9)
     params.load(GOLDEN)
     assert future_of(params) == future_of(trained(3))
 
 
-def test_files_are_safetensors_with_ids_rows_and_state_and_old_ones_are_removed(tmp_path, small_files):
+def test_save_writes_safetensors_files_and_removes_the_old_ones(tmp_path, small_files):
     (tmp_path / "notes.txt").write_text("mine")
     params = trained(1)
     params.save(tmp_path)
@@ -111,7 +111,7 @@ def flip(file):
     [flip, Path.unlink, lambda file: file.write_bytes(file.read_bytes()[:-3]), lambda file: file.write_text("foreign")],
     ids=["flipped", "missing", "cut short", "foreign"],
 )
-def test_damage_to_any_file_is_rejected_by_name_and_nothing_changes(tmp_path, harm):
+def test_damaged_file_is_named_in_the_error_and_nothing_is_loaded(tmp_path, harm):
     params = trained(1)
     for number, name in enumerate(files_in(GOLDEN)):
         folder = shutil.copytree(GOLDEN, tmp_path / str(number))
@@ -121,7 +121,7 @@ def test_damage_to_any_file_is_rejected_by_name_and_nothing_changes(tmp_path, ha
     assert future_of(params) == future_of(trained(1))
 
 
-def test_sound_file_of_another_save_is_rejected(tmp_path):
+def test_intact_file_from_another_save_is_rejected(tmp_path):
     for num_steps in (1, 2):
         trained(num_steps).save(tmp_path / str(num_steps))
     ours, theirs = (next((tmp_path / name).glob("rows-*-0.safetensors")) for name in "12")
@@ -139,12 +139,12 @@ def test_sound_file_of_another_save_is_rejected(tmp_path):
         ({"new": gq.DenseSpec("float32", (2,))}, {"new": SGD()}, "new: expected .*, got no such member"),
     ],
 )
-def test_checkpoint_of_other_tables_is_rejected(members, optimizers, words):
+def test_checkpoint_with_mismatched_tables_is_rejected(members, optimizers, words):
     with pytest.raises(gq.InvalidArgumentError, match=words):
         trained(0, MEMBERS | members, OPTIMIZERS | optimizers).load(GOLDEN)
 
 
-def test_other_settings_of_the_same_kind_of_optimizer_load():
+def test_checkpoint_loads_with_different_optimizer_hyperparameters():
     params = trained(0, optimizers=OPTIMIZERS | {"adam/ü": SparseAdam(5.0, (0.1, 0.2), weight_decay=1)})
     params.load(GOLDEN)
     assert params.step == 3
@@ -168,7 +168,7 @@ def test_save_that_fails_at_any_file_leaves_the_old_checkpoint(tmp_path, monkeyp
 
         with monkeypatch.context() as patch, pytest.raises(type(error)):
             patch.setattr(os, "replace", replace)
-            if not isinstance(error, OSError):  # a process that is killed removes nothing
+            if not isinstance(error, OSError):  # A killed process cannot clean up its files.
                 patch.setattr(os, "unlink", lambda path: None)
             params.save(tmp_path)
         assert files_in(tmp_path) == old if isinstance(error, OSError) else files_in(tmp_path).items() > old.items()
@@ -178,12 +178,12 @@ def test_save_that_fails_at_any_file_leaves_the_old_checkpoint(tmp_path, monkeyp
     assert future_of(trained(0, checkpoint=tmp_path)) == future_of(trained(2))
 
 
-def test_checkpoint_every_saves_at_multiples_and_the_next_parameters_resume(tmp_path):
+def test_checkpoint_every_saves_periodically_and_a_new_run_resumes(tmp_path):
     trained(7, checkpoint=tmp_path / "run", checkpoint_every=3).close()
     assert future_of(trained(0, checkpoint=tmp_path / "run", checkpoint_every=30)) == future_of(trained(6))
 
 
-def test_checkpoint_without_a_period_is_saved_by_close(tmp_path):
+def test_close_saves_the_checkpoint_without_checkpoint_every(tmp_path):
     with trained(2, checkpoint=tmp_path):
         assert not files_in(tmp_path)
     assert trained(0, checkpoint=tmp_path).step == 2
@@ -198,7 +198,7 @@ def test_damaged_checkpoint_is_never_replaced_by_fresh_rows(tmp_path):
     assert files_in(folder) == before
 
 
-def test_closing_parameters_that_were_only_read_keeps_a_newer_checkpoint(tmp_path):
+def test_closing_unmodified_parameters_keeps_a_newer_checkpoint(tmp_path):
     trained(1).save(tmp_path)
     with trained(0, checkpoint=tmp_path) as reader:
         assert reader.step == 1
@@ -209,7 +209,7 @@ def test_closing_parameters_that_were_only_read_keeps_a_newer_checkpoint(tmp_pat
     assert trained(0, checkpoint=tmp_path).export("sgd").tolist() == [5, 6]
 
 
-def test_save_removes_its_own_leftovers_but_not_a_round_that_is_being_written(tmp_path):
+def test_save_removes_its_own_temp_files_but_not_an_accumulators(tmp_path):
     own, other = (tmp_path / f".{'0a' * 8}.{kind}.tmp" for kind in ("gradquorum-parameters", "gradquorum"))
     own.touch()
     other.touch()

@@ -1,4 +1,4 @@
-"""`shared_table(..., consistent=True)`: readers see whole versions, writers take turns."""
+"""`shared_table(..., consistent=True)`: readers see only complete versions, and writes are serialized."""
 
 import copy
 import operator
@@ -18,7 +18,7 @@ from tests.targets.process import children
 from tests.targets.process.running import exit_code, start
 
 
-def test_consistent_table_is_changed_in_place():
+def test_consistent_table_supports_in_place_arithmetic():
     before = table = gq.shared_table((6, 4), "float32", consistent=True)
     same = again(table)
     table += np.full((6, 4), 4, np.float32)
@@ -35,7 +35,7 @@ def test_consistent_table_is_changed_in_place():
     [(operator.ifloordiv, 3), (operator.imod, 3), (operator.ipow, 2), (operator.iand, 6), (operator.ior, 6),
      (operator.ixor, 6), (operator.ilshift, 1), (operator.irshift, 1), (operator.imatmul, [[1, 2], [3, 4]])],
 )  # fmt: skip
-def test_consistent_table_is_changed_in_place_by_every_operator_of_numpy(operate, other):
+def test_consistent_table_supports_the_other_in_place_numpy_operators(operate, other):
     table, array = gq.shared_table((2, 2), "int64", consistent=True), np.array([[5, 6], [7, 8]])
     table[...] = array
     assert operate(table, other) is table
@@ -43,7 +43,7 @@ def test_consistent_table_is_changed_in_place_by_every_operator_of_numpy(operate
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn"])
-def test_reader_beside_a_writer_sees_whole_versions_only(method):
+def test_reader_sees_only_complete_versions_during_writes(method):
     table, enough = gq.shared_table((512, 64), "float64", consistent=True), gq.shared_table((), "int64")
     child = start(children.fill_until, table, enough, method=method)
     seen = set()
@@ -56,7 +56,7 @@ def test_reader_beside_a_writer_sees_whole_versions_only(method):
     assert exit_code(child) == 0
 
 
-def test_reader_that_is_overtaken_again_and_again_takes_its_turn(monkeypatch, run_thread):
+def test_reader_falls_back_to_the_lock_after_repeated_overlapping_writes(monkeypatch, run_thread):
     table, reader, fence = gq.shared_table(3, "float64", consistent=True), threading.current_thread(), shared._fence
 
     def write_twice():
@@ -74,7 +74,7 @@ def test_reader_that_is_overtaken_again_and_again_takes_its_turn(monkeypatch, ru
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn"])
-def test_writers_of_several_processes_take_turns(method):
+def test_writes_from_several_processes_are_serialized(method):
     table = gq.shared_table((3, 500), "int64", consistent=True)
     writers = [start(children.fill_row, table, row, 200, method=method) for row in (0, 1)]
     children.fill_row(table, 2, 200)
@@ -83,7 +83,7 @@ def test_writers_of_several_processes_take_turns(method):
     np.testing.assert_array_equal(table[...], np.full((3, 500), 200))
 
 
-def test_threads_that_change_a_table_in_place_lose_nothing(run_thread, switch_often):
+def test_in_place_updates_from_several_threads_are_not_lost(run_thread, switch_often):
     table = gq.shared_table(3, "int64", consistent=True)
 
     def count():
@@ -97,7 +97,7 @@ def test_threads_that_change_a_table_in_place_lose_nothing(run_thread, switch_of
     np.testing.assert_array_equal(table[...], [800, 800, 800])
 
 
-def test_writer_killed_midway_leaves_the_version_before():
+def test_writer_killed_midway_leaves_the_previous_version():
     table = gq.shared_table((3, 2), "float32", consistent=True)
     assert exit_code(start(children.die_writing, table, method="spawn")) == -signal.SIGKILL
     assert table.version == 1
@@ -108,7 +108,7 @@ def test_writer_killed_midway_leaves_the_version_before():
 
 
 @pytest.mark.parametrize("dies", [False, True])
-def test_rows_of_a_write_that_failed_elsewhere_do_not_come_out_with_our_next_one(dies):
+def test_failed_write_on_another_handle_does_not_leak_into_the_next_version(dies):
     table = gq.shared_table((4, 2), "float32", consistent=True)
     table[0] = 5.0
     if dies:
@@ -133,7 +133,7 @@ def test_write_that_fails_changes_nothing():
     np.testing.assert_array_equal(table[...], [[5, 5], [6, 6], [0, 0]])
 
 
-def test_write_whose_index_cannot_be_kept_changes_nothing():
+def test_write_changes_nothing_if_its_index_cannot_be_copied():
     class Index:
         def __index__(self):
             return 1
@@ -148,7 +148,7 @@ def test_write_whose_index_cannot_be_kept_changes_nothing():
     np.testing.assert_array_equal(table[...], np.zeros((3, 2)))
 
 
-def test_reads_are_copies_that_stay_what_they_were():
+def test_reads_return_independent_copies():
     table = gq.shared_table((3, 2), "float32", consistent=True)
     found = [table[1], table[1:], table[[1, 2]], table[...], table[1, 0], np.asarray(table), np.array(table)]
     found += [copy.copy(table), copy.deepcopy(table)]
@@ -160,7 +160,7 @@ def test_reads_are_copies_that_stay_what_they_were():
     np.testing.assert_array_equal(table[...], np.full((3, 2), 2.0))
 
 
-def test_any_sequence_of_writes_through_any_handle_adds_up():
+def test_random_writes_through_several_handles_match_numpy():
     rng = np.random.default_rng(5)
     table, plain = gq.shared_table((20, 3), "float32", consistent=True), np.zeros((20, 3), np.float32)
     handles = [table, again(table), again(table)]
@@ -169,15 +169,15 @@ def test_any_sequence_of_writes_through_any_handle_adds_up():
         index = [ids, np.arange(20) % 7 == version % 7, slice(2, 9, 3), (ids, 1), ..., int(ids.sum()) % 20]
         chosen = index[rng.integers(len(index))]
         amount = rng.random(np.shape(plain[chosen]), np.float32)
-        writer = handles[int(rng.integers(3)) * (version % 3 == 0)]  # mostly the same one twice
+        writer = handles[int(rng.integers(3)) * (version % 3 == 0)]  # Consecutive writes usually use the same handle.
         writer[chosen] += amount
         plain[chosen] += amount
-        ids[:] = 0  # the caller's array is the caller's
+        ids[:] = 0  # The table must not keep a reference to the caller's index array.
         assert table.version == version
         np.testing.assert_array_equal(handles[version % 3][...], plain)
 
 
-def test_consistent_table_is_read_as_one_version_not_row_by_row():
+def test_consistent_table_rejects_iteration_and_zero_copy_access():
     table = gq.shared_table((3, 2), "float32", consistent=True)
     assert (len(table), table.version) == (3, 0)
     with pytest.raises(TypeError, match=r"table\[\.\.\.\]"):
@@ -188,7 +188,7 @@ def test_consistent_table_is_read_as_one_version_not_row_by_row():
     assert repr(table) == "<ConsistentTable float32 (3, 2): version 0>"
 
 
-def test_write_from_within_a_write_of_the_same_thread_is_rejected_not_waited_for():
+def test_reentrant_write_raises_instead_of_deadlocking():
     class Values:
         def __array__(self, dtype=None, copy=None):
             same[1] = 2.0
@@ -202,7 +202,7 @@ def test_write_from_within_a_write_of_the_same_thread_is_rejected_not_waited_for
     np.testing.assert_array_equal(table[...], [[0, 0], [0, 0], [3, 3]])
 
 
-def test_write_that_ctrl_c_interrupted_at_any_moment_keeps_nobody_waiting():
+def test_ctrl_c_at_any_moment_of_a_write_does_not_block_later_writes():
     table = gq.shared_table(3, "float32", consistent=True)
     moment, errors = 0, []
 
@@ -210,7 +210,7 @@ def test_write_that_ctrl_c_interrupted_at_any_moment_keeps_nobody_waiting():
         try:
             table[0] = 1.0
         except KeyboardInterrupt as error:
-            errors.append(error)  # as a notebook does, and with it all frames
+            errors.append(error)  # Keep the exception and its frames alive, as a notebook does.
             raise
 
     while cut_off(write, moment, events=("call", "c_return")):
@@ -247,8 +247,8 @@ print(table.version, *table[...])
 """
 
 
-def test_write_in_a_child_forked_during_a_write_of_another_thread_waits_for_that():
-    # Forking beside other threads is what DeprecationWarning is about: it is on purpose here.
+def test_forked_child_waits_for_a_write_in_progress_in_the_parent():
+    # The program forks a multithreaded process on purpose, which raises a DeprecationWarning.
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORK]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert done.stdout.split() == ["2", "2.0", "1.0"], done.stderr
@@ -284,13 +284,13 @@ os.kill(child, signal.SIGKILL)
 """
 
 
-def test_writer_killed_midway_keeps_nobody_waiting_although_a_child_forked_meanwhile_lives():
+def test_killed_writer_releases_the_lock_while_its_forked_child_lives():
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORK_AND_DIE]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert done.stdout.split() == ["2.0", "0.0", "True"], done.stderr
 
 
-def test_comparisons_are_by_element_as_for_arrays():
+def test_comparisons_are_elementwise():
     table = gq.shared_table((2, 1), "float32", consistent=True)
     table[1] = 3.0
     array = np.array([[0.0], [3.0]], np.float32)

@@ -1,4 +1,4 @@
-"""A folder keeps a whole checkpoint when its file system fails, has no locks, or the program just ends."""
+"""A folder keeps a complete checkpoint if file system calls fail, locks are missing, or `close` is never called."""
 
 import errno
 import itertools
@@ -25,7 +25,7 @@ def step_in(folder):
 
 @pytest.mark.parametrize("function", ["lstat", "stat", "open", "listdir"])
 @pytest.mark.parametrize("number", [errno.ESTALE, errno.EIO], ids=["ESTALE", "EIO"])
-def test_any_one_failing_call_leaves_a_whole_checkpoint(tmp_path, monkeypatch, function, number):
+def test_any_single_os_error_leaves_a_complete_checkpoint(tmp_path, monkeypatch, function, number):
     params, real = trained(1), getattr(os, function)
     params.save(tmp_path)
     for failing in itertools.count():
@@ -50,7 +50,7 @@ def test_any_one_failing_call_leaves_a_whole_checkpoint(tmp_path, monkeypatch, f
     assert failing
 
 
-def test_folder_that_cannot_be_looked_into_is_not_taken_for_empty(tmp_path, monkeypatch):
+def test_unreadable_folder_is_not_treated_as_empty(tmp_path, monkeypatch):
     def stale(path):
         raise OSError(errno.ESTALE, "Stale file handle")
 
@@ -61,12 +61,12 @@ def test_folder_that_cannot_be_looked_into_is_not_taken_for_empty(tmp_path, monk
 
 @pytest.mark.posix
 @pytest.mark.parametrize("before", range(5))
-def test_without_locks_one_of_two_overlapping_saves_is_whole(tmp_path, monkeypatch, before):
+def test_one_of_two_overlapping_saves_completes_without_file_locks(tmp_path, monkeypatch, before):
     def no_locks(*arguments):
         raise OSError(errno.ENOLCK, "No locks available")
 
     def replace(*paths, calls=itertools.count(), real=os.replace):  # noqa: B008
-        if next(calls) == before:  # one of its four files of rows, or its manifest
+        if next(calls) == before:  # The save renames four row files, and then its manifest.
             trained(3).save(tmp_path)
         real(*paths)
 
@@ -78,7 +78,7 @@ def test_without_locks_one_of_two_overlapping_saves_is_whole(tmp_path, monkeypat
     assert step_in(tmp_path) == 3
 
 
-def test_rows_without_their_manifest_are_warned_of_and_kept(tmp_path, caplog):
+def test_row_files_without_a_manifest_are_kept_with_a_warning(tmp_path, caplog):
     folder = shutil.copytree(GOLDEN, tmp_path / "run")
     (folder / checkpoint.MANIFEST).unlink()
     rows = files_in(folder)
@@ -87,7 +87,7 @@ def test_rows_without_their_manifest_are_warned_of_and_kept(tmp_path, caplog):
     assert files_in(folder).items() > {(f"{name}.orphaned", content) for name, content in rows.items()}
 
 
-def test_rows_of_a_first_save_that_was_killed_are_removed_quietly(tmp_path, monkeypatch, caplog):
+def test_row_files_of_a_killed_first_save_are_removed_silently(tmp_path, monkeypatch, caplog):
     def die(file, manifest):
         shutil.copytree(tmp_path / "first", tmp_path / "killed")
 
@@ -98,7 +98,7 @@ def test_rows_of_a_first_save_that_was_killed_are_removed_quietly(tmp_path, monk
     assert (len(files_in(tmp_path / "killed")), caplog.text) == (5, "")
 
 
-def test_checkpoint_of_the_last_release_is_resumed_and_replaced_but_not_by_nans(tmp_path):
+def test_format_1_checkpoint_is_resumed_and_overwritten_but_not_with_nans(tmp_path):
     folder = shutil.copytree(GOLDEN, tmp_path / "run")
     params = trained(0, checkpoint=folder)
     params.assign("sgd", [0], np.float32([np.nan]))
@@ -111,7 +111,7 @@ def test_checkpoint_of_the_last_release_is_resumed_and_replaced_but_not_by_nans(
         assert future_of(resumed) == future_of(trained(4))
 
 
-def test_disk_without_room_is_warned_of_at_the_first_update(tmp_path, monkeypatch, caplog):
+def test_low_disk_space_logs_a_warning(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(shutil, "disk_usage", lambda path, real=shutil.disk_usage: real(path)._replace(free=10))
     trained(1, checkpoint=tmp_path).close()
     assert "has 10 bytes free, and a save needs at least 384" in caplog.text
@@ -137,7 +137,7 @@ with gq.Server() as server:
 @pytest.mark.linux
 @pytest.mark.slow
 @pytest.mark.parametrize("ending", ["main()", "kept = main()", "kept = main(); 1 / 0"])
-def test_program_that_never_closes_its_parameters_resumes(tmp_path, ending):
+def test_program_resumes_even_if_it_never_closes_its_parameters(tmp_path, ending):
     command = [*STRICT_PYTHON, "-c", PROGRAM % ending, tmp_path]
     runs = [subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT) for _ in range(2)]
     assert [run.stdout for run in runs] == ["0\n", "1\n"]
@@ -146,7 +146,7 @@ def test_program_that_never_closes_its_parameters_resumes(tmp_path, ending):
 
 @pytest.mark.linux
 @pytest.mark.parametrize("is_shared", [False, True])
-def test_lookup_that_overlaps_a_load_returns_its_rows_and_its_step(tmp_path, server, monkeypatch, is_shared):
+def test_lookup_overlapping_a_load_returns_the_loaded_rows_and_step(tmp_path, server, monkeypatch, is_shared):
     def load_first(*arguments):
         monkeypatch.undo()
         params.load(tmp_path)
@@ -161,7 +161,7 @@ def test_lookup_that_overlaps_a_load_returns_its_rows_and_its_step(tmp_path, ser
     assert (rows.step, rows["sgd"].tolist()) == (0, first.tolist())
 
 
-def test_lookup_waits_while_a_checkpoint_is_copied(tmp_path, monkeypatch):
+def test_lookup_waits_while_a_checkpoint_is_loaded(tmp_path, monkeypatch):
     def restore(*arguments, real=Table.restore):
         with pytest.raises(gq.DeadlineExceededError, match="still being loaded"):
             params.lookup({"sgd": None}, timeout=0)
@@ -179,7 +179,7 @@ def test_narrow_table_is_saved_and_loaded_with_the_memory_of_one_file(tmp_path):
     params = gq.Parameters(gq.AccumulatorGroup({"emb": gq.SparseSpec("float32", (6_000_000, 1))}), SGD())
     tracemalloc.start()
     try:
-        with pytest.MonkeyPatch.context() as patch:  # as large as earlier releases made them
+        with pytest.MonkeyPatch.context() as patch:  # Write files as large as those of earlier releases.
             patch.setattr(checkpoint, "_PART_ROWS", 1 << 30)
             params.save(tmp_path)
         tracemalloc.reset_peak()
@@ -211,7 +211,7 @@ for room, call in (100, lambda: make(gq.optim.SGD())), (400, lambda: make(gq.opt
 @pytest.mark.slow
 @pytest.mark.linux
 @pytest.mark.skipif("LD_PRELOAD" in os.environ, reason="AddressSanitizer needs the whole address space")
-def test_tables_beyond_the_limit_of_the_address_space_are_rejected():
+def test_tables_above_the_address_space_limit_raise_resource_exhausted():
     done = subprocess.run([*STRICT_PYTHON, "-c", LIMITED], capture_output=True, text=True, timeout=TIMEOUT)
     whats = 2 * ["the tables and the optimizer's state"] + ["a copy of 'emb'"]
     assert done.stdout.splitlines() == [f"Parameters: not enough memory for {what}" for what in whats], done.stderr

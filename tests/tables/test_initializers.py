@@ -1,4 +1,4 @@
-"""Drawn values follow their distribution, and depend on seed, member, id and column alone."""
+"""Initial values follow their distribution, and depend only on the seed, member, id and column."""
 
 import hashlib
 
@@ -12,7 +12,7 @@ IDS = np.arange(4000)
 
 
 @pytest.mark.parametrize("init", [Uniform(-1, 3), Normal(1, 2)], ids=repr)
-def test_value_depends_on_nothing_but_seed_member_id_and_column(init):
+def test_value_depends_only_on_seed_member_id_and_column(init):
     whole = init.draw(5, "emb", IDS, 16)
     np.testing.assert_array_equal(init.draw(5, "emb", np.array([3999, 7, 7]), 3), whole[[3999, 7, 7], :3])
     others = [init.draw(6, "emb", IDS, 16), init.draw(5, "emb2", IDS, 16), np.roll(whole, 1, 0), np.roll(whole, 1, 1)]
@@ -27,15 +27,15 @@ def test_uniform_fills_its_range_evenly():
     np.testing.assert_allclose(counts, values.size / 10, rtol=0.04)
 
 
-def test_normal_has_its_mean_deviation_and_tails():
+def test_normal_has_the_expected_quantiles():
     values = Normal(1, 2).draw(0, "emb", IDS, 25)
     np.testing.assert_allclose(
         np.quantile(values, [0.02275, 0.15866, 0.5, 0.84134, 0.97725]), [-3, -1, 1, 3, 5], atol=0.06
     )
 
 
-def test_values_of_a_seed_never_change():
-    """Worked out with Python's integers: a run is repeated by its seed in later releases, too."""
+def test_values_for_a_seed_are_stable_across_releases():
+    """The expected values are computed independently, with Python integers."""
 
     def mix(bits):
         for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
@@ -50,6 +50,6 @@ def test_values_of_a_seed_never_change():
 @pytest.mark.parametrize(
     ("kind", "arguments"), [(Uniform, (1, 0)), (Uniform, (0, np.inf)), (Normal, (0, -1)), (Normal, ("0", 1))]
 )
-def test_impossible_distribution_is_rejected(kind, arguments):
+def test_invalid_distribution_parameters_are_rejected(kind, arguments):
     with pytest.raises(gq.InvalidArgumentError, match=f"{kind.__name__}: .*expected"):
         kind(*arguments)

@@ -28,7 +28,7 @@ IDS = np.array([0, -1, 2**63 - 1, -(2**63), 2**62 + 1, 2**62 + 2, *range(-17, -7
 
 
 def train(params, num_steps):
-    """Some ids come in every step, some in every other, and so on: they are admitted, wait, and are forgotten."""
+    """Train with ids that recur at different intervals, so that some are admitted, some pending and some evicted."""
     for _ in range(num_steps):
         ids = IDS[(params.step + np.arange(len(IDS)) // 5) % (1 + np.arange(len(IDS)) % 5) == 0]
         wanted = {"adam/ü": ids, "adagrad": ids, "sgd": [1]}
@@ -58,7 +58,7 @@ def check_golden(**place):
 
 
 @pytest.mark.linux
-def test_format_2_loads_whole(engine, server):
+def test_format_2_checkpoint_restores_rows_and_optimizer_state(engine, server):
     check_golden(engine=engine)
     check_golden(engine=engine, target=server)
     assert any("counts" in read_arrays(file).arrays for file in FORMAT_2[0].glob("rows-*"))
@@ -97,7 +97,7 @@ def test_load_tables_rejects_damage_to_any_file(tmp_path, golden, harm):
             gq.load_tables(folder)
 
 
-def test_manifest_whose_keyed_table_has_no_settings_is_rejected(tmp_path):
+def test_manifest_without_settings_for_a_keyed_table_is_rejected(tmp_path):
     manifest = checkpoint.read_manifest(str(FORMAT_2[0]))
     msgspec.structs.force_setattr(manifest.tables["adagrad"], "keying", None)
     folder = shutil.copytree(FORMAT_2[0], tmp_path / "copy")
@@ -108,7 +108,7 @@ def test_manifest_whose_keyed_table_has_no_settings_is_rejected(tmp_path):
 
 
 @pytest.mark.linux
-def test_load_tables_holds_no_state_of_the_optimizer(tmp_path):
+def test_load_tables_does_not_keep_optimizer_state(tmp_path):
     members = {
         "keyed": gq.SparseSpec("float32", (None, 256), keyed=True),
         "fixed": gq.SparseSpec("float32", (999, 256)),
@@ -122,13 +122,14 @@ def test_load_tables_holds_no_state_of_the_optimizer(tmp_path):
         held, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert 1e6 < held < 1.5e6  # the rows of the fixed table
-    assert 1e6 < sum(tables._reader.tables["keyed"]._file._reserved.values()) < 2.5e6  # with room for as many again
+    assert 1e6 < held < 1.5e6  # Only the rows of the fixed-size table are on the heap.
+    # The keyed table reserves room for up to twice its rows.
+    assert 1e6 < sum(tables._reader.tables["keyed"]._file._reserved.values()) < 2.5e6
 
 
 @pytest.mark.linux
 @pytest.mark.slow
-def test_forked_child_reads_what_load_tables_has_returned():
+def test_forked_child_can_read_the_result_of_load_tables():
     program = f"""
 import os, gradquorum as gq
 tables = gq.load_tables({str(FORMAT_2[0])!r})

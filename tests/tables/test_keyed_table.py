@@ -1,4 +1,4 @@
-"""A keyed table's memory, and its readers while entries and slots are used again."""
+"""A keyed table's memory use, and the correctness of lookups while entries and slots are reused."""
 
 import collections
 import os
@@ -28,7 +28,7 @@ def small_steps(monkeypatch):
 
 @pytest.mark.linux
 @pytest.mark.slow
-def test_100_readers_that_are_killed_read_no_wrong_row_and_stop_nothing():
+def test_100_readers_see_no_wrong_row_and_killing_them_does_not_block_the_writer():
     run("killed_readers")
 
 
@@ -41,7 +41,7 @@ def test_table_grows_until_it_fills_the_address_space():
 
 @pytest.mark.linux
 @pytest.mark.parametrize("kernel", ["find_keys", "gather_rows"])
-def test_lookup_that_is_overtaken_by_sweeps_returns_no_row_of_another_id(engine, monkeypatch, kernel):
+def test_lookup_overlapping_sweeps_never_returns_another_ids_row(engine, monkeypatch, kernel):
     table, kind = make(evict_after=3, engine=engine), type(get_engine(engine))
     churn(table, 20)
     original = getattr(kind, kernel)
@@ -57,7 +57,7 @@ def test_lookup_that_is_overtaken_by_sweeps_returns_no_row_of_another_id(engine,
 
 
 @pytest.mark.linux
-def test_slot_that_is_used_again_has_a_fresh_row_and_fresh_state(engine):
+def test_reused_slot_has_a_fresh_row_and_fresh_state(engine):
     table = make(evict_after=1, engine=engine)
     for number in range(20):
         update(table, ids := np.arange(500) + 500 * number, 3.0)
@@ -85,16 +85,16 @@ def test_memory_stays_flat_when_the_same_ids_expire_and_come_back(small_steps):
 
 @pytest.mark.linux
 @pytest.mark.slow
-def test_id_that_waits_for_admission_costs_at_most_48_bytes(small_steps):
+def test_id_pending_admission_costs_at_most_48_bytes(small_steps):
     table = make(admit_after=2)
     churn(table, 80, size=1000)
-    for _ in range(120):  # past two points at which the index doubles
+    for _ in range(120):  # The index doubles twice during this loop.
         churn(table, 1, size=1000)
         assert num_bytes(table) <= 48 * 1000 * table.clock
 
 
 @pytest.mark.linux
-def test_assigning_to_ids_that_are_there_takes_no_memory(small_steps):
+def test_assigning_to_existing_ids_allocates_no_memory(small_steps):
     table, ids = make(16), np.arange(5000)
     table.assign(ids, np.ones((5000, 16)))
     before = num_bytes(table)
@@ -111,7 +111,7 @@ def test_table_is_not_swept_before_any_id_can_have_expired():
 
 
 @pytest.mark.linux
-def test_what_was_reserved_can_be_assigned_in_pieces_without_more_memory(small_steps, monkeypatch):
+def test_assigning_reserved_rows_in_pieces_allocates_no_memory(small_steps, monkeypatch):
     table, ids = make(evict_after=2), np.arange(20_000) + 10**9
     churn(table, 5)
     table.reserve(len(ids))
@@ -122,7 +122,7 @@ def test_what_was_reserved_can_be_assigned_in_pieces_without_more_memory(small_s
 
 
 @pytest.mark.linux
-def test_sweep_that_fails_half_way_leaves_no_cells_behind(monkeypatch):
+def test_failed_sweep_leaves_no_stale_cells(monkeypatch):
     table = make()
     churn(table, 1)
     add_keys = type(table._index._engine).add_keys
@@ -139,7 +139,7 @@ def test_sweep_that_fails_half_way_leaves_no_cells_behind(monkeypatch):
 
 
 @pytest.mark.linux
-def test_more_ids_than_an_index_can_number_are_rejected(monkeypatch):
+def test_exceeding_the_index_capacity_raises_resource_exhausted(monkeypatch):
     table = make()
     monkeypatch.setattr(sweep, "_MAX_CELLS", 1024)
     churn(table, 1)
@@ -158,7 +158,7 @@ def test_uniform_is_bitwise_identical_to_the_initializer_on_both_engines(engine,
 
 
 @pytest.mark.linux
-def test_giving_memory_back_needs_no_address_space(monkeypatch):
+def test_releasing_memory_needs_no_address_space(monkeypatch):
     file = growing.GrowingFile()
     (array := file.reserve(0, np.int64, (), 1 << 16)).fill(1)
     monkeypatch.delattr(growing.GrowingFile, "_map")
@@ -167,7 +167,7 @@ def test_giving_memory_back_needs_no_address_space(monkeypatch):
 
 
 @pytest.mark.linux
-def test_removed_rows_are_overwritten_and_their_memory_is_used_again():
+def test_removed_rows_are_zeroed_and_their_memory_is_reused():
     table = make()
     for number in range(30):
         update(table, ids := np.arange(500) + 500 * number, 3.0)
@@ -177,7 +177,7 @@ def test_removed_rows_are_overwritten_and_their_memory_is_used_again():
 
 
 @pytest.mark.linux
-def test_lookup_that_is_overtaken_by_a_removal_returns_no_row_of_another_id(monkeypatch):
+def test_lookup_overlapping_a_removal_never_returns_another_ids_row(monkeypatch):
     table = make()
     update(table, np.array([1]))
 
@@ -193,7 +193,7 @@ def test_lookup_that_is_overtaken_by_a_removal_returns_no_row_of_another_id(monk
 
 @pytest.fixture
 def gradual(monkeypatch):
-    """Have small tables swept as large ones are."""
+    """Make small tables sweep incrementally, as large tables do."""
     monkeypatch.setattr(key_index, "_LARGE", 64)
     monkeypatch.setattr(key_index, "_SWEEP_FROM", 8)
     monkeypatch.setattr(key_index, "_FREED_BYTES", 1 << 12)
@@ -203,7 +203,7 @@ def gradual(monkeypatch):
 
 @pytest.mark.linux
 @pytest.mark.parametrize("evict_after", [None, 200])
-def test_no_update_of_a_large_table_moves_more_ids_than_its_share(gradual, monkeypatch, evict_after):
+def test_incremental_sweep_moves_a_bounded_number_of_ids_per_update(gradual, monkeypatch, evict_after):
     table, moved = make(evict_after=evict_after), collections.Counter()
     churn(table, 100, size=16)
     add_keys = type(table._engine).add_keys
@@ -220,7 +220,7 @@ def test_no_update_of_a_large_table_moves_more_ids_than_its_share(gradual, monke
 
 @pytest.mark.linux
 @pytest.mark.parametrize(("admit_after", "evict_after"), [(1, None), (1, 60), (2, 90)])
-def test_writes_during_a_sweep_give_what_they_give_without_one(request, admit_after, evict_after):
+def test_incremental_sweep_does_not_change_the_results_of_writes(request, admit_after, evict_after):
     def history():
         table, rng = make(admit_after=admit_after, evict_after=evict_after), np.random.default_rng(0)
         seen, num_during = [], 0
@@ -242,7 +242,7 @@ def test_writes_during_a_sweep_give_what_they_give_without_one(request, admit_af
 
 @pytest.mark.linux
 @pytest.mark.parametrize("method", ["_clear", "keep"])
-def test_sweep_without_memory_fails_no_update_until_the_index_is_full(gradual, monkeypatch, method):
+def test_out_of_memory_in_a_sweep_fails_updates_only_once_the_index_is_full(gradual, monkeypatch, method):
     def failing(*_):
         raise gq.ResourceExhaustedError("no memory")
 
@@ -257,7 +257,7 @@ def test_sweep_without_memory_fails_no_update_until_the_index_is_full(gradual, m
 
 
 @pytest.mark.linux
-def test_array_that_outgrows_its_mapping_keeps_its_rows_and_shrinks_from_its_end(small_steps):
+def test_array_keeps_its_rows_when_remapped_and_shrinks_from_the_end(small_steps):
     file = growing.GrowingFile()
     for length in range(1000, 400_000, 1000):
         file.reserve(0, np.int64, (), length)[-1000:] = 1
@@ -269,7 +269,7 @@ def test_array_that_outgrows_its_mapping_keeps_its_rows_and_shrinks_from_its_end
 
 @pytest.mark.linux
 @pytest.mark.parametrize("is_granted", [True, False])
-def test_array_has_its_rows_and_its_memory_with_huge_pages_or_without(monkeypatch, is_granted):
+def test_array_is_allocated_and_keeps_its_rows_with_or_without_huge_pages(monkeypatch, is_granted):
     if not is_granted:
         monkeypatch.setattr(growing.pages, "_COLLAPSE", -1)
         monkeypatch.setattr(growing.pages, "_POPULATE_WRITE", -1)

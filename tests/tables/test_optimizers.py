@@ -1,4 +1,4 @@
-"""The settings of the row optimizers: immutable values that refuse what cannot be."""
+"""Row optimizers are immutable settings, and reject invalid values."""
 
 import pickle
 
@@ -9,7 +9,7 @@ import gradquorum as gq
 from gradquorum.optim import SGD, Adagrad, RowWiseAdagrad, SparseAdam
 
 
-def test_defaults():
+def test_optimizers_have_the_expected_defaults():
     assert SGD() == SGD(1e-3, weight_decay=0)
     assert Adagrad() == Adagrad(1e-2, 1e-10, 0, weight_decay=0)
     assert RowWiseAdagrad() == RowWiseAdagrad(1e-2, 1e-8, weight_decay=0)
@@ -38,12 +38,12 @@ def test_settings_are_immutable_and_pickle(kind):
         (SparseAdam, "betas", 0.9),
     ],
 )
-def test_invalid_setting_is_rejected_by_name(kind, name, value):
+def test_invalid_setting_raises_an_error_naming_it(kind, name, value):
     with pytest.raises(gq.InvalidArgumentError, match=f"{kind.__name__}: {name}: expected"):
         kind(**{name: value})
 
 
-def test_schedule_is_asked_with_the_step_and_its_answer_is_checked():
+def test_lr_schedule_is_called_with_the_step_and_its_result_is_validated():
     optimizer = SGD(lambda step: np.array(1 - step / 4))
     assert optimizer.learning_rate(1) == 0.75
     with pytest.raises(gq.InvalidArgumentError, match=r"lr\(5\): expected a finite number of 0 or more"):

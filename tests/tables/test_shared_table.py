@@ -1,4 +1,4 @@
-"""`shared_table`: one array for many processes, by handle."""
+"""`shared_table`: an array in shared memory, which is pickled as a handle."""
 
 import fcntl
 import gc
@@ -27,18 +27,18 @@ start_methods = pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"
 
 
 def num_descriptors():
-    """Return how many tables this process has: connections of other tests may be closed meanwhile."""
+    """Return the number of this process's table descriptors. Other tests' connections may close at any time."""
     gc.collect()
     return sum("memfd:gradquorum-" in path for path in descriptors())
 
 
-# What it is
+# Creation and cleanup
 
 
 @both_kinds
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("shape", [(), (0,), (3,), (3, 2), (0, 4), (2, 1, 5)], ids=str)
-def test_table_when_made_is_of_zeros_and_its_pickle_leads_to_it(shape, dtype, consistent):
+def test_new_table_is_zeroed_and_its_pickle_shares_its_memory(shape, dtype, consistent):
     table = gq.shared_table(shape, dtype, consistent=consistent)
     same = again(table)
     for one in (table, same):
@@ -52,7 +52,7 @@ def test_table_when_made_is_of_zeros_and_its_pickle_leads_to_it(shape, dtype, co
 @pytest.mark.parametrize(
     ("shape", "expected"), [(3, (3,)), (np.int64(3), (3,)), ([3, 2], (3, 2)), (np.array([3]), (3,))]
 )
-def test_table_takes_what_numpy_calls_a_shape(shape, expected):
+def test_table_accepts_any_numpy_style_shape(shape, expected):
     assert gq.shared_table(shape, "f4").shape == expected
 
 
@@ -60,44 +60,44 @@ def test_table_takes_what_numpy_calls_a_shape(shape, expected):
 @pytest.mark.parametrize(
     "dtype", ["bool", "uint8", "S4", "O", "datetime64[s]", [("a", "f4"), ("b", "i8")], None], ids=str
 )
-def test_table_of_a_dtype_that_is_not_supported_is_rejected_by_name(dtype, consistent):
+def test_unsupported_dtype_raises_an_error_listing_the_supported_ones(dtype, consistent):
     with pytest.raises(gq.InvalidDTypeError, match="expected one of float16, bfloat16, float32"):
         gq.shared_table((3,), dtype, consistent=consistent)
 
 
 @pytest.mark.parametrize("shape", [None, 2.5, -1, (2, -1), (2, None), "ab", {3}, True, (1,) * 33], ids=str)
-def test_table_of_a_shape_that_is_none_is_rejected(shape):
+def test_invalid_shape_is_rejected(shape):
     with pytest.raises(gq.InvalidArgumentError, match="shape"):
         gq.shared_table(shape, "float32")
 
 
-def test_shape_with_a_negative_size_expect_which_and_nothing_that_is_not_allowed():
+def test_negative_size_raises_an_error_naming_the_dimension():
     with pytest.raises(gq.InvalidArgumentError, match=r"^shape\[1\]: expected a size of 0 or more; got -2$"):
         gq.shared_table((4, -2), "float32")
 
 
-def test_table_neither_consistent_nor_not_is_rejected():
+def test_non_boolean_consistent_argument_is_rejected():
     with pytest.raises(gq.InvalidArgumentError, match="consistent"):
         gq.shared_table(3, "float32", consistent="yes")
 
 
 @both_kinds
 @pytest.mark.parametrize("shape", [2**43, (2**31, 2**31), 2**62, (2**63 - 1,), (0, 2**62)], ids=str)
-def test_table_that_no_memory_can_hold_raises_and_leaves_nothing(shape, consistent):
+def test_oversized_table_raises_and_leaks_no_descriptor(shape, consistent):
     before = num_descriptors()
     with pytest.raises(gq.ResourceExhaustedError, match="shape"):
         gq.shared_table(shape, "float64", consistent=consistent)
     assert num_descriptors() == before
 
 
-def test_table_elsewhere_than_on_linux_is_rejected_by_an_error_of_ours(monkeypatch):
+def test_table_raises_a_gradquorum_error_outside_linux(monkeypatch):
     monkeypatch.setattr(sys, "platform", "darwin")
     with pytest.raises(gq.GradQuorumError, match="several processes need Linux, and this is darwin"):
         gq.shared_table(3, "float32")
 
 
 @both_kinds
-def test_table_without_address_space_raises_and_leaves_no_descriptor(monkeypatch, consistent):
+def test_failed_mmap_raises_and_leaks_no_descriptor(monkeypatch, consistent):
     table = gq.shared_table(3, "float32", consistent=consistent)
     handle, before = pickle.dumps(table), num_descriptors()
 
@@ -112,11 +112,11 @@ def test_table_without_address_space_raises_and_leaves_no_descriptor(monkeypatch
 
 
 @both_kinds
-def test_process_that_can_open_no_more_files_is_told_so(consistent):
+def test_reaching_the_open_file_limit_raises_resource_exhausted(consistent):
     table = gq.shared_table(3, "float32", consistent=consistent)
     handle, limits = pickle.dumps(table), resource.getrlimit(resource.RLIMIT_NOFILE)
     calls = [lambda: pickle.loads(handle)] + [lambda: table.__setitem__(0, 1.0)] * consistent
-    resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))  # those that are open stay so
+    resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))  # Files that are already open stay open.
     try:
         for call in calls:
             with pytest.raises(gq.ResourceExhaustedError, match="this process can open no more files"):
@@ -127,7 +127,7 @@ def test_process_that_can_open_no_more_files_is_told_so(consistent):
 
 
 @both_kinds
-def test_table_when_dropped_closes_its_descriptors(consistent):
+def test_dropped_table_closes_its_descriptors(consistent):
     before = num_descriptors()
     table = gq.shared_table((100, 3), "float32", consistent=consistent)
     same = again(table)
@@ -137,7 +137,7 @@ def test_table_when_dropped_closes_its_descriptors(consistent):
     assert num_descriptors() == before
 
 
-def test_table_is_not_truncated_by_anybody():
+def test_table_memory_cannot_be_resized_or_sealed():
     table = gq.shared_table(4096, "float64")
     path = f"/proc/self/fd/{table._memory.handle().descriptor}"
     descriptor = os.open(path, os.O_RDWR)
@@ -146,13 +146,14 @@ def test_table_is_not_truncated_by_anybody():
             with pytest.raises(PermissionError):
                 os.ftruncate(descriptor, size)
         with pytest.raises(PermissionError):
-            fcntl.fcntl(descriptor, 1033, 0x8)  # F_ADD_SEALS, F_SEAL_WRITE: not every Python has the names
+            # These are F_ADD_SEALS and F_SEAL_WRITE, which not every Python defines.
+            fcntl.fcntl(descriptor, 1033, 0x8)
     finally:
         os.close(descriptor)
     table[-1] = 1.0
 
 
-# A plain one is an array
+# A plain table behaves like an array
 
 
 def test_views_pickle_as_handles_and_copies_as_copies():
@@ -200,7 +201,7 @@ def test_results_of_arithmetic_are_plain_arrays():
 
 @both_kinds
 @start_methods
-def test_table_given_to_a_child_is_the_same_memory(method, consistent):
+def test_child_process_shares_the_tables_memory(method, consistent):
     table = gq.shared_table((3, 2), "float64", consistent=consistent)
     table[1] = 4.0
     assert exit_code(start(children.add, table, 1.0, method=method)) == 0
@@ -208,7 +209,7 @@ def test_table_given_to_a_child_is_the_same_memory(method, consistent):
 
 
 @start_methods
-def test_handle_goes_through_queues_and_on_from_there(method):
+def test_handle_can_be_sent_through_queues_and_back(method):
     context = multiprocessing.get_context(method)
     inbox, outbox = context.Queue(), context.Queue()
     child = start(children.add_received, inbox, outbox, 2.0, method=method)
@@ -225,7 +226,7 @@ def test_handle_goes_through_queues_and_on_from_there(method):
 
 
 @both_kinds
-def test_handle_is_unpickled_by_an_unrelated_process_as_often_as_it_likes(consistent):
+def test_unrelated_process_can_unpickle_a_handle_repeatedly(consistent):
     table = gq.shared_table(3, "float32", consistent=consistent)
     program = "import pickle, sys; d = sys.stdin.buffer.read(); pickle.loads(d)[0] = 1; pickle.loads(d)[1] = 2"
     subprocess.run([sys.executable, "-c", program], input=pickle.dumps(table), check=True, timeout=60)
@@ -233,7 +234,7 @@ def test_handle_is_unpickled_by_an_unrelated_process_as_often_as_it_likes(consis
 
 
 @pytest.mark.slow
-def test_table_outlives_its_maker_and_leaves_nothing():
+def test_table_outlives_its_creator_and_leaves_no_files():
     shm_before = shared_files()
     here, there = multiprocessing.Pipe()
     maker = start(children.make_and_die, there, method="spawn")
@@ -241,13 +242,13 @@ def test_table_outlives_its_maker_and_leaves_nothing():
     here.send("used")
     assert exit_code(maker) == -signal.SIGKILL
     np.testing.assert_array_equal(table, [0, 1, 2, 3])
-    assert exit_code(start(children.add, table, 1.0, method="spawn")) == 0  # the handle of this process is as good
+    assert exit_code(start(children.add, table, 1.0, method="spawn")) == 0  # This process can still pass the table on.
     np.testing.assert_array_equal(table, [1, 2, 3, 4])
     assert shared_files() == shm_before
 
 
 @pytest.mark.slow
-def test_child_keeps_what_its_parent_drops():
+def test_child_keeps_the_table_after_the_parent_drops_it():
     table = gq.shared_table(3, "float32")
     table[0] = 1.0
     here, there = multiprocessing.Pipe()
@@ -262,7 +263,7 @@ def test_child_keeps_what_its_parent_drops():
 
 
 @both_kinds
-def test_handle_of_a_table_that_was_dropped_says_so(consistent):
+def test_handle_of_a_dropped_table_raises_unavailable(consistent):
     table = gq.shared_table(3, "float32", consistent=consistent)
     handle = pickle.dumps(table)
     del table
@@ -271,19 +272,19 @@ def test_handle_of_a_table_that_was_dropped_says_so(consistent):
         pickle.loads(handle)
 
 
-def test_handle_of_a_process_that_ended_says_so():
+def test_handle_from_an_exited_process_raises_unavailable():
     program = "import pickle, sys, gradquorum as gq; sys.stdout.buffer.write(pickle.dumps(gq.shared_table(3, 'f4')))"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True, timeout=60)
     with pytest.raises(gq.UnavailableError, match="which pickled the table"):
         pickle.loads(done.stdout)
 
 
-def test_handle_whose_number_is_another_file_by_now_opens_nothing(tmp_path):
+def test_handle_with_a_reused_descriptor_number_raises_unavailable(tmp_path):
     table = gq.shared_table(3, "float32")
     handle, number = pickle.dumps(table), table._memory.handle().descriptor
     del table
     gc.collect()
-    os.mkfifo(tmp_path / "fifo")  # to open it for reading alone would wait for ever
+    os.mkfifo(tmp_path / "fifo")  # Opening a FIFO read-only would block forever.
     fifo = os.open(tmp_path / "fifo", os.O_RDWR)
     ends = {fifo, os.dup2(fifo, number)}
     try:

@@ -1,4 +1,4 @@
-"""Shares of a table: each id has one slot on one shard, and a checkpoint goes from any shards to any others."""
+"""Sharded tables: each id has one slot on one shard, and a checkpoint loads into any other sharding."""
 
 import math
 
@@ -24,7 +24,7 @@ SETTINGS = Settings({"emb": SPEC}, {"emb": OPTIMIZER}, None, None, OPTIONS)
 
 @pytest.mark.parametrize("num_ids", [1, 7, 64, 1001])
 @pytest.mark.parametrize(("num_shards", "bounds"), SPREADS)
-def test_slots_of_a_shard_hold_exactly_the_ids_that_its_gradients_have(num_ids, num_shards, bounds):
+def test_shard_has_slots_for_exactly_the_ids_routed_to_it(num_ids, num_shards, bounds):
     ids = np.arange(num_ids)
     for shard in range(num_shards):
         share, ours = Share(shard, num_shards, bounds), ids[parts_of(ids, num_shards, bounds) == shard]
@@ -61,14 +61,14 @@ def load(folder, tables):
 
 
 @pytest.mark.parametrize("writers", SPREADS)
-def test_checkpoint_of_any_shards_loads_into_any_others(tmp_path, writers):
+def test_checkpoint_loads_into_any_other_sharding(tmp_path, writers):
     save(tmp_path, shards_of(*writers))
     for tables in (tables for readers in SPREADS for tables in shards_of(*readers)):
         for part in load(tmp_path, tables).parts(13):
             assert part["rows"].tolist() == (-part["exp_avg"]).tolist() == rows_of(part["ids"]).tolist()
 
 
-def test_shard_reads_only_its_own_files_if_there_are_as_many_as_before(tmp_path, monkeypatch):
+def test_shard_reads_only_its_own_files_if_the_shard_count_is_unchanged(tmp_path, monkeypatch):
     save(tmp_path, shards_of(3, None))
     read, read_part = set(), checkpoint._read_part
     monkeypatch.setattr(checkpoint, "_read_part", lambda *given: read.add(given[1].shard) or read_part(*given))

@@ -1,4 +1,4 @@
-"""Whole trainings through `Parameters`: several workers equal one process, and a restart changes no bit."""
+"""End-to-end training with `Parameters`: several workers match one process, and a resumed run is bitwise identical."""
 
 import multiprocessing
 import pickle
@@ -21,7 +21,7 @@ INIT = gq.init.Normal(0, 0.3)
 @pytest.mark.parametrize(
     "optimizer", [SGD(0.5), Adagrad(0.1), RowWiseAdagrad(0.1), SparseAdam(0.05)], ids=lambda one: one.kind
 )
-def test_two_workers_equal_one_process_on_the_joined_batch(make, run_thread, optimizer):
+def test_two_workers_match_one_process_on_the_combined_batch(make, run_thread, optimizer):
     alone = gq.AccumulatorGroup(training.members("float64"))
     expected = gq.Parameters(alone, optimizer, init=INIT)
     for step in range(training.STEPS):
@@ -65,7 +65,7 @@ def be_chief(pipe):
 
 @pytest.mark.linux
 @pytest.mark.slow
-def test_worker_of_a_dead_chief_is_told_so_and_does_not_read_frozen_rows():
+def test_lookup_raises_after_the_chief_dies():
     spawn = multiprocessing.get_context("spawn")
     ours, theirs = spawn.Pipe()
     chief = spawn.Process(target=be_chief, args=(theirs,))
@@ -93,7 +93,7 @@ def read_in_child(params, pipe):
 @pytest.mark.linux
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 @pytest.mark.parametrize("is_shared", [True, False])
-def test_forked_child_reads_the_present_rows_or_is_rejected_and_closes_only_itself(server, is_shared):
+def test_forked_child_reads_current_rows_or_raises_and_closes_only_its_copy(server, is_shared):
     group = gq.AccumulatorGroup(training.members("float32"), target=server if is_shared else None)
     with group, gq.Parameters(group, SGD()) as params:
         fork = multiprocessing.get_context("fork")

@@ -1,4 +1,4 @@
-"""A small factorisation whose batches follow from worker and step, as a program: ``python -m ... FOLDER [KILL_AT]``."""
+"""A small matrix factorization with deterministic batches: ``python -m tests.tables.training FOLDER [KILL_AT]``."""
 
 import multiprocessing
 import os
