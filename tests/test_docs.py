@@ -1,4 +1,4 @@
-"""The programs in the documentation do what it says, and its links lead somewhere."""
+"""The programs in the documentation print what it says, and its links resolve."""
 
 import ast
 import doctest
@@ -22,7 +22,7 @@ PAGES = [*manual.PAGES, ROOT / "CONTRIBUTING.md", ROOT / "CHANGELOG.md"]
 
 def unnamed_blocks_of(page):
     if page.name == "tutorial.md":
-        return []  # tests/torch/test_tutorial.py finds each of its blocks in the example, and runs that
+        return []  # tests/torch/test_tutorial.py checks that each block is in the example, and runs the example.
     return [block for block in blocks_of(page) if block.name is None]
 
 
@@ -63,7 +63,7 @@ def test_programs_print_what_the_page_says(page, capsys, tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     "text", ["```python\nprint(1)\n```\n\n```\n2\n```\n", "* a\n  ```python\n  >>> 1\n  2\n  ```\n"]
 )
-def test_wrong_output_is_found(text, capsys, tmp_path):
+def test_wrong_output_is_detected(text, capsys, tmp_path):
     (page := tmp_path / "page.md").write_text(text)
     with pytest.raises(AssertionError):
         run_page(page, capsys)
@@ -75,13 +75,13 @@ def test_every_named_block_is_used_by_a_test():
     assert sorted(names) == sorted({*re.findall(r'\bblock\("([\w-]+)"\)', tests)})
 
 
-def test_overview_names_everything_at_the_top_level():
+def test_api_overview_mentions_every_top_level_name():
     words = set(re.findall(r"\w+", (DOCS / "api.md").read_text()))
     names = {name for name in gq.__all__ if not name.startswith("_")}
     assert names - words == set()
 
 
-def test_accumulators_page_names_every_argument_of_the_constructor_and_every_status():
+def test_accumulator_page_mentions_every_constructor_argument_and_status():
     words = set(re.findall(r"`(\w+)", prose_of(DOCS / "accumulator.md")))
     names = {*inspect.signature(gq.SparseConditionalAccumulator).parameters, *gq.ApplyStatus.__members__}
     assert names - words == set()
@@ -89,13 +89,13 @@ def test_accumulators_page_names_every_argument_of_the_constructor_and_every_sta
 
 @pytest.mark.slow
 @pytest.mark.linux
-def test_accumulators_three_processes_print_what_its_threads_print(tmp_path):
+def test_accumulator_page_process_example_prints_the_same_as_its_thread_example(tmp_path):
     (tmp_path / "program.py").write_text(manual.block("accumulator-processes"))
     done = subprocess.run([sys.executable, "program.py"], cwd=tmp_path, capture_output=True, text=True, timeout=100)
     assert (done.returncode, done.stdout, done.stderr) == (0, blocks_of(DOCS / "accumulator.md")[0].output, "")
 
 
-def test_docstring_of_the_servers_messages_lists_each_with_its_tag():
+def test_server_protocol_docstring_lists_every_message_with_its_tag():
     source = ROOT / "src" / "gradquorum" / "targets" / "process" / "protocol" / "messages.py"
     docstring = ast.get_docstring(ast.parse(source.read_text(encoding="utf-8")))
     kinds = [kind for kind in vars(messages).values() if isinstance(kind, type) and issubclass(kind, messages.Struct)]
@@ -112,7 +112,7 @@ def layers_of(package):
     return [set(layer.split(" | ")) for layer in reversed(layers)]
 
 
-def test_map_of_the_code_has_the_layers_of_the_import_contracts():
+def test_code_map_matches_the_layers_of_the_import_contracts():
     tables = re.findall(r"^\| layer \|.*\n.*\n((?:\|.*\n)+)", prose_of(DOCS / "internals.md"), re.MULTILINE)
     package, adapter = (
         [set(re.findall(r"`([\w/]+)(?:\.py)?`", row.split("|")[1])) for row in table.splitlines()] for table in tables
@@ -122,7 +122,7 @@ def test_map_of_the_code_has_the_layers_of_the_import_contracts():
     assert adapter == layers_of("gradquorum.torch")
 
 
-def test_files_that_internals_name_exist():
+def test_files_mentioned_in_internals_exist():
     source = ROOT / "src" / "gradquorum"
     folders = ROOT, source, source / "torch", ROOT / "cpp" / "include" / "gradquorum"
     paths = re.findall(r"`(\w+(?:/[\w.]+)+|\w+\.(?:py|hpp))`", prose_of(DOCS / "internals.md"))
@@ -131,12 +131,12 @@ def test_files_that_internals_name_exist():
 
 
 def prose_of(page):
-    """Return the text of a page without its blocks of code."""
+    """Return the text of a page without its code blocks."""
     return re.sub(r"^ *```.*?^ *```", "", page.read_text(encoding="utf-8"), flags=re.MULTILINE | re.DOTALL)
 
 
 def anchors_of(page):
-    """Return the anchors that GitHub makes of a page's headings."""
+    """Return the anchors that GitHub generates for a page's headings."""
     headings = re.findall(r"^#+ (.*)", prose_of(page), re.MULTILINE)
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
@@ -156,7 +156,7 @@ def test_relative_links_and_anchors_resolve(page):
     assert broken_links(page) == []
 
 
-def test_broken_links_are_found(tmp_path):
+def test_broken_links_are_detected(tmp_path):
     (tmp_path / "other.md").write_text("## `jit`, in: and out\n```sh\n# comment\n```\n")
     page = tmp_path / "page.md"
     good = "[a](#top) [`b`](other.md#jit-in-and-out) [c](https://example.org) `table[0](x)`"

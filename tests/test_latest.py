@@ -1,4 +1,4 @@
-"""`make test-latest` notices a framework that is not the newest, and installs all that the pinned tests have."""
+"""`make test-latest` detects an outdated framework, and installs the same packages as the pinned tests."""
 
 import sys
 import tomllib
@@ -36,13 +36,13 @@ def test_version_is_compared_with_the_index(installed, for_this_python, for_the_
         assert expected in fault
 
 
-def test_group_has_the_packages_of_the_pinned_groups_without_a_version():
+def test_latest_group_has_the_pinned_packages_without_version_pins():
     groups = tomllib.loads(Path(__file__).parents[1].joinpath("pyproject.toml").read_text("utf-8"))["dependency-groups"]
 
     def names(*chosen):
         return {Requirement(one).name for group in chosen for one in groups[group] if isinstance(one, str)}
 
     pinned = names("torch", "ray", "frameworks", "tutorial", "models")
-    # jax and tensorflow stand for the first two. The third cannot be imported on the newest PyTorch.
+    # jax and tensorflow cover the first two. The third cannot be imported with the newest PyTorch.
     assert pinned - names("latest", "test") == {"jaxlib", "tensorflow-cpu", "torch_geometric"}
     assert not any(Requirement(one).specifier for one in groups["latest"])

@@ -1,4 +1,4 @@
-"""The site that `make docs` has built is complete, and its configuration refuses what it should."""
+"""The site that `make docs` builds is complete, and the build rejects broken links and missing docstrings."""
 
 import html
 import inspect
@@ -52,7 +52,7 @@ def build(folder, file="README.md", addition=""):
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=100)
 
 
-def test_build_when_a_name_is_added_expect_it_in_the_reference(tmp_path):
+def test_new_public_name_appears_in_the_reference(tmp_path):
     done = build(tmp_path, "src/gradquorum/adapter.py", '__all__ += ["new"]\ndef new():\n    """Be new."""\n')
     assert done.returncode == 0, done.stderr
     site = tmp_path / "build" / "site"
@@ -74,7 +74,7 @@ FAULTS = {
 
 
 @pytest.mark.parametrize(("file", "addition", "message"), FAULTS.values(), ids=FAULTS)
-def test_build_when_something_is_dead_or_undocumented_expect_failure(tmp_path, file, addition, message):
+def test_build_fails_on_a_bad_link_or_a_missing_docstring(tmp_path, file, addition, message):
     done = build(tmp_path, file, addition)
     assert done.returncode != 0
     assert message in done.stderr.partition("WARNING")[2]
@@ -89,12 +89,12 @@ def site():
 
 
 def test_reference_has_every_public_module(site):
-    names = ["torch", "torch.optim", "jax", "tensorflow", "ray"]  # dir() omits them where they are not installed
+    names = ["torch", "torch.optim", "jax", "tensorflow", "ray"]  # dir() omits these if they are not installed.
     names += [name for name in dir(gq) if name not in gq.__all__]
     assert [name for name in names if not (site / "reference" / f"gradquorum.{name}.html").exists()] == []
 
 
-def test_reference_has_every_name_and_member_that_python_sees(site):
+def test_reference_has_every_public_name_and_member(site):
     missing = []
     for module in (gq, gq.init, gq.optim, gq.typing):
         for name in module.__all__:
@@ -109,8 +109,8 @@ def test_reference_has_every_name_and_member_that_python_sees(site):
     assert missing == []
 
 
-def test_no_markup_is_left_as_text(site):
-    """Python-Markdown is stricter than GitHub: it leaves a list, table or example in the wrong place as it is."""
+def test_no_markdown_is_left_unrendered(site):
+    """Python-Markdown is stricter than GitHub, and leaves a misplaced list, table or example as plain text."""
     left = []
     for page in site.rglob("*.html"):
         article = page.read_text(encoding="utf-8").partition("<article")[2]

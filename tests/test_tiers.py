@@ -85,7 +85,7 @@ def count(cases, start):
         ("soak", {"local-native": 5, "local-reference": 5, "process-native": 5, "process-reference": 5, "ray": 5}),
     ],
 )
-def test_tier_has_its_share_of_the_matrix(suite, tier, expected):
+def test_each_tier_selects_its_part_of_the_target_and_engine_matrix(suite, tier, expected):
     cases = collect(suite, "--tier", tier)
     assert {place: count(cases, f"test_policy[{place}") for place in expected} == expected
     assert count(cases, "test_sum[local-reference") == 5
@@ -93,7 +93,7 @@ def test_tier_has_its_share_of_the_matrix(suite, tier, expected):
 
 
 @pytest.mark.parametrize(("tier", "expected"), [("ci", (1, 0)), ("soak", (5, 1))])
-def test_soak_has_the_rest_of_the_costly_cases_and_the_long_runs(suite, tier, expected):
+def test_soak_tier_adds_the_remaining_one_case_cases_and_soak_only_tests(suite, tier, expected):
     cases = collect(suite, "--tier", tier)
     assert (count(cases, "test_costly"), count(cases, "test_long")) == expected
 
@@ -117,14 +117,14 @@ def test_quick_pytorch_files_exist():
     assert [file for file in tiers.QUICK_TORCH_FILES if not file.is_file()] == []
 
 
-def test_later_stages_run_exactly_what_the_quick_tier_left(suite):
+def test_later_stages_run_exactly_the_cases_that_the_quick_tier_omits(suite):
     stages = (
         collect(suite) + collect(suite, "--slow", "-m", "not quick and not ray") + collect(suite, "--slow", "-mray")
     )
     assert sorted(stages) == sorted(collect(suite, "--tier", "ci"))
 
 
-def test_quick_tier_has_the_plain_tests_of_the_chosen_pytorch_files_and_ci_the_rest(suite, monkeypatch):
+def test_quick_tier_runs_only_unmarked_tests_of_the_listed_pytorch_files(suite, monkeypatch):
     chosen = """
         import pytest
 
@@ -151,7 +151,7 @@ def test_loops_have_their_full_count_in_the_soak_tier(suite, tier, expected):
     run(suite, "--tier", tier, "-s", "-k", "test_loop").stdout.fnmatch_lines([f"*count {expected}"])
 
 
-def test_function_that_ci_would_lose_on_a_target_stops_the_collection(suite):
+def test_collection_fails_if_ci_would_miss_a_test_on_a_target(suite):
     suite.makepyfile(
         test_lost="""
         import pytest

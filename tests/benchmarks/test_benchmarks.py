@@ -17,7 +17,7 @@ from benchmarks.report import Figure, figures_table
 from benchmarks.rivals import TENSORFLOW
 
 
-def test_ratios_when_the_clock_halves_and_doubles_expect_the_true_ratio():
+def test_ratios_are_correct_when_the_cpu_speed_varies():
     clock = [1, 1, 2, 1, 2, 2, 1, 2]  # These are the seconds per unit of work in each turn.
     quick = Timing([2.0 * speed for speed in clock for _ in range(2)], [t + d for t in range(8) for d in (0.0, 0.4)])
     slow = Timing([6.0 * clock[t] for t in (0, 3, 5)], [0.2, 3.2, 5.2])
@@ -27,7 +27,7 @@ def test_ratios_when_the_clock_halves_and_doubles_expect_the_true_ratio():
 
 
 @pytest.mark.parametrize(("quick", "least"), [(False, 3), (True, 1)])
-def test_interleave_expect_anchors_around_every_turn_and_each_job_in_time(quick, least):
+def test_interleave_runs_an_anchor_before_and_after_every_other_job(quick, least):
     calls = []
     jobs = {name: lambda name=name: calls.append(name) for name in ("ours", "a", "b")}
     timings = interleave(jobs, budget=0.05, quick=quick, anchors=["ours"])
@@ -45,18 +45,18 @@ def cells(table):
     return [[cell.strip() for cell in line.split("|")[1:-1]] for line in (header, *rows)]
 
 
-def test_figures_table_expect_quartiles_from_three_samples_on():
+def test_figures_table_shows_quartiles_for_three_or_more_samples():
     figures = [Figure.of("three", [1.6, 1.4, 1.5]), Figure.of("two", [1.0, 2.0]), Figure("one, ms", 250.0)]
     assert cells(figures_table(figures))[1:] == [["three", "1.50 (1.45-1.55)"], ["two", "1.50"], ["one, ms", "250"]]
 
 
-def test_figures_table_when_figures_have_cases_expect_a_row_for_each_case():
+def test_figures_table_has_a_row_for_each_case():
     figures = [Figure(what, x, case=case) for case, what, x in zip("aabb", "xyxy", (1, 2, 3, 4), strict=True)]
     assert cells(figures_table(figures)) == [["shape", "x", "y"], ["a", "1.00", "2.00"], ["b", "3.00", "4.00"]]
 
 
 @pytest.mark.parametrize("with_tensorflow", [True, False])
-def test_figures_of_a_shape_expect_the_best_other_of_this_run(with_tensorflow):
+def test_shape_figures_compare_with_the_fastest_rival_of_the_run(with_tensorflow):
     copy = {"slow": [9.0, 9.0, 1.0], "best": [3.0, 4.0, 2.0]}
     zero_copy = {"slow": [5.0], "best": [6.0, 8.0, 4.0]}
     expected = {"ours, ms": 500, "best other / ours": 3, "best other / zero-copy": 6}
@@ -68,14 +68,14 @@ def test_figures_of_a_shape_expect_the_best_other_of_this_run(with_tensorflow):
     assert {figure.case for figure in figures} == {"large"}
 
 
-def test_figures_of_ray_expect_ratios_turn_by_turn():
+def test_ray_figures_compare_rates_within_each_turn():
     rates = {f"gradquorum, {how}": [10.0, 40.0, 90.0] for how in ("blocking", "pipelined", "two shards")}
     figures = {f.what: f.cell() for f in bench_ray.figures_of("1 MB", rates | {"one NumPy actor": [5.0, 40.0, 30.0]})}
     assert figures["1 MB, speedup: pipelined vs. one NumPy actor"] == "2.00 (1.50-2.50)"
     assert not any("TF" in what for what in figures)
 
 
-def test_cases_expect_the_same_gradients_every_time():
+def test_cases_generate_deterministic_gradients():
     for case in CASES.values():
         small = Case(case.name, 100, 2, 2, case.table, case.zipf, case.unique, case.dtype)
         for (ids, values), (again, values_again) in zip(small.gradients(), small.gradients(), strict=True):
@@ -87,7 +87,7 @@ def test_cases_expect_the_same_gradients_every_time():
 ONE, OTHER = map(docs.BEGIN.format, ["one", "other"])
 
 
-def test_replace_between_marks_expect_only_what_is_between_them_new():
+def test_replace_between_marks_changes_only_the_marked_section():
     text = f"above\n{ONE}\nold\n{docs.END}\n{OTHER}\nkept\n{docs.END}\n"
     new = docs.replace_between_marks(text, "one", "\nnew\n", "x.md")
     assert new == f"above\n{ONE}\n\nnew\n\n{docs.END}\n{OTHER}\nkept\n{docs.END}\n"
@@ -95,16 +95,16 @@ def test_replace_between_marks_expect_only_what_is_between_them_new():
 
 
 @pytest.mark.parametrize("text", ["", ONE, docs.END + ONE, ONE + OTHER + docs.END, 2 * (ONE + docs.END)])
-def test_replace_between_marks_when_they_are_not_there_expect_error(text):
+def test_replace_between_marks_rejects_missing_or_malformed_marks(text):
     with pytest.raises(ValueError, match=r"x\.md: expected one line"):
         docs.replace_between_marks(text, "one", "new", "x.md")
 
 
-def test_summary_expect_a_section_for_every_benchmark():
+def test_summary_has_a_section_for_every_benchmark():
     assert sorted(docs.SECTIONS.values()) == sorted(BENCHMARKS)
 
 
-def test_pages_expect_the_figures_of_the_latest_run():
+def test_pages_show_the_figures_of_the_latest_run():
     runs = docs.stored()
     assert sorted(name for run in runs.values() for name, figures in run["figures"].items() if figures) == sorted(
         BENCHMARKS
@@ -113,14 +113,14 @@ def test_pages_expect_the_figures_of_the_latest_run():
     assert pages == {path: (docs.ROOT / path).read_text() for path in ("README.md", "docs/benchmarks.md")}
 
 
-def test_pages_when_all_figures_are_from_one_run_expect_it_named_once():
+def test_page_names_the_run_once_if_all_figures_share_it():
     runs = docs.stored()
     source = {"environment": runs[docs.STEPS]["environment"], "quick": False}
     page = docs.pages({path: run | source for path, run in runs.items()})["docs/benchmarks.md"]
     assert page.count("Run of ") == 1
 
 
-def test_store_expect_only_the_results_of_this_run_replaced(tmp_path, monkeypatch):
+def test_store_writes_only_the_results_of_this_run(tmp_path, monkeypatch):
     path = docs.STANDALONE["trainers"]
     run = docs.stored()[path]
     (tmp_path / path).parent.mkdir(parents=True)
@@ -130,7 +130,7 @@ def test_store_expect_only_the_results_of_this_run_replaced(tmp_path, monkeypatc
 
 
 @pytest.mark.slow
-def test_command_expect_a_summary_and_json_with_commit_and_processor(tmp_path):
+def test_command_prints_a_summary_and_writes_json_with_commit_and_cpu(tmp_path):
     command = [
         sys.executable,
         "-m",
@@ -151,7 +151,7 @@ def test_command_expect_a_summary_and_json_with_commit_and_processor(tmp_path):
     assert out["questions"]["shapes"]["tiny"]["systems"]
 
 
-def test_command_when_pages_are_to_be_written_from_a_part_expect_a_rejection():
+def test_command_rejects_write_docs_for_a_partial_run():
     command = [sys.executable, "-m", "benchmarks", "--only", "tiny", "--write-docs"]
     done = subprocess.run(command, cwd=docs.ROOT, capture_output=True, text=True)
     assert done.returncode == 2

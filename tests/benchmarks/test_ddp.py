@@ -8,7 +8,7 @@ from benchmarks.ddp.teams import Launcher
 from benchmarks.variants import OURS, TUNED
 
 
-def test_ratios_are_taken_turn_by_turn():
+def test_ratios_are_computed_within_each_turn():
     seconds = {TUNED: [4.0, 12.0, 40.0], NO_EXCHANGE: [0.5, 1.0, 2.0], OURS: [1.0, 2.0, 4.0]}
     turns = {variant: [{"seconds": one, "peak_bytes": 1} for one in samples] for variant, samples in seconds.items()}
     figures = bench_ddp.step_figures({"case": turns})

@@ -14,7 +14,7 @@ def test_speedup_is_vs_the_baseline_with_the_lowest_median(fastest):
     assert cells["speedup vs. fastest baseline"] == "0.500 (0.375-0.625)"
 
 
-def test_memory_is_ours_over_unmodified():
+def test_memory_ratio_is_ours_divided_by_unmodified():
     figures = bench_overhead.memory_figures("case", {UNMODIFIED: [2e8], OURS: [3e8]})
     medians = {figure.what: figure.median for figure in figures}
     assert medians == {"unmodified, MB": 200, "ours, MB": 300, "ours / unmodified": 1.5}

@@ -6,7 +6,7 @@ from benchmarks import bench_pool_cost
 from benchmarks.bench_step import output_of
 
 
-def test_cost_is_the_cpu_time_of_all_roles_over_that_of_one_thread():
+def test_cost_is_total_cpu_time_relative_to_one_thread():
     turn = {
         "alone": {"clock": 0.009, "optimizer": 0.001, "chief": 0.004},
         "pool": {"clock": 0.009, "optimizer": 0.001, "chief": 0.003, "worker": 0.005, "shard": 0.002},

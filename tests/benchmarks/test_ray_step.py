@@ -14,7 +14,7 @@ SIZE = Size(num_examples=1200, row_bytes=5e9, chief_bytes=1e9)
 NODE = Node(num_cores=8, gigabits=8)
 
 
-def test_time_is_for_each_gradient_used_between_blocks_of_one_turn():
+def test_time_ratio_is_per_gradient_used_and_within_each_turn():
     systems = {
         BARE: [{"step": step, "gradients": 3} for step in (0.3, 0.6, 1.2)],
         name_of(3, 3, 1): [{"step": step, "gradients": 3} for step in (0.3, 0.6, 1.2)],
@@ -24,7 +24,7 @@ def test_time_is_for_each_gradient_used_between_blocks_of_one_turn():
     assert cells == ["600", "1.00 (1.00-1.00)", "200", "0.500 (0.450-0.550)"]
 
 
-def test_memory_of_a_shard_is_what_it_has_beyond_an_idle_actor():
+def test_shard_memory_excludes_the_memory_of_an_idle_actor():
     resident = {"worker": 3 << 20, "chief": 2 << 20, "idle": 100, "shard": 1200, "shard_peak": 1300, "share": 1000}
     assert [figure.median for figure in bench_ray_step.memory_figures(10, resident)] == [3, 2, 1.1, 1.2]
 

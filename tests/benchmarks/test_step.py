@@ -7,7 +7,7 @@ from benchmarks import bench_step
 from benchmarks.step import names
 
 
-def test_speed_is_gradients_used_per_second_between_blocks_of_one_turn():
+def test_speedup_compares_gradients_per_second_within_each_turn():
     blocks = {
         names.OURS: [{"step": step, "gradients": 2} for step in (1.0, 2.0, 4.0)],
         names.DDP: [{"step": step, "gradients": 3} for step in (3.0, 12.0, 36.0)],

@@ -14,11 +14,11 @@ from benchmarks.variants import OURS, TUNED, TUNED_SMALL_PAGES, UNMODIFIED
     ("results", "expected"),
     [([2.0, 0.0], "yes (0)"), ([2.0002, 0.0], "yes (0.0001)"), ([2.02, 0.0], "NO (0.01)"), ([2, math.nan], "NO (nan)")],
 )
-def test_agreement_expect_the_largest_relative_difference(results, expected):
+def test_agreement_reports_the_largest_relative_difference(results, expected):
     assert agreement(results, [2.0, 0.0]) == expected
 
 
-def test_agreement_of_several_runs_is_that_of_the_worst():
+def test_agreement_of_several_runs_reports_the_worst_run():
     assert agreement([[2.0, 0.0], [2.02, 0.0], [2.0, 0.0]], [2.0, 0.0]) == "NO (0.01)"
 
 
@@ -54,7 +54,7 @@ def test_only_the_faster_setting_of_huge_pages_is_repeated(monkeypatch, faster, 
     assert runs["tuned_has_huge_pages"] == (faster == TUNED)
 
 
-def test_figures_expect_geometric_means_that_count_a_loss():
+def test_geometric_mean_includes_slowdowns():
     trainings = [training("gains", [8], [2], [1]), training("loses", [8], [2], [16])]
     means = {figure.what: figure.median for figure in figures_of(trainings) if figure.case == "geometric mean"}
     assert means == pytest.approx({"speedup vs. unmodified": 2, "speedup vs. tuned": 0.5})

@@ -38,5 +38,5 @@ def test_a_failing_program_raises_with_its_output():
         pass
 
 
-def test_each_variant_goes_first_in_turn():
+def test_rotation_puts_each_variant_first_once():
     assert ["".join(variants.rotated("abc", count)) for count in range(4)] == ["abc", "bca", "cab", "abc"]

@@ -1,4 +1,4 @@
-"""The processes that a command has."""
+"""Helpers that find the child processes of a command."""
 
 import contextlib
 import os
@@ -19,6 +19,6 @@ def templates():
 
 
 def processes():
-    """Return the template of the running command, and its workers."""
+    """Return the running command's template process, and the workers forked from it."""
     [template] = templates()
     return template, [process for process in living(template) if process != template]

@@ -1,4 +1,4 @@
-"""`gradquorum bench`: what a round costs on this machine."""
+"""`gradquorum bench` measures the cost of a round on this machine."""
 
 import contextlib
 import re
@@ -21,7 +21,7 @@ QUICK = ["--ids", "100", "--dim", "8", "--table", "1000", "--seconds", "1"]
         pytest.param(["--processes", "2", "--dtype", "float16"], "2 worker processes", marks=pytest.mark.linux),
     ],
 )
-def test_bench_prints_what_a_round_and_an_apply_take(capsys, arguments, who):
+def test_bench_prints_apply_time_round_time_and_throughput(capsys, arguments, who):
     assert main(["bench", *QUICK, *arguments]) == 0
     out, err = capsys.readouterr()
     assert err == ""
@@ -35,7 +35,7 @@ def test_bench_prints_what_a_round_and_an_apply_take(capsys, arguments, who):
     assert gradients == pytest.approx(rounds * int(who[0]), abs=int(who[0]))
 
 
-def test_bench_sends_gradients_as_batches_have_them():
+def test_bench_gradients_have_unsorted_and_repeated_ids():
     with gq.SparseConditionalAccumulator("float32", (1000, 8)) as acc:
         gradients = _Sender(0, acc, (500, 8), 1000)._gradients(np.random.default_rng(0))
         for indices, values in gradients:
@@ -54,7 +54,7 @@ def test_bench_sends_gradients_as_batches_have_them():
         (["--dtype", "int8"], "'--dtype'"),
     ],
 )
-def test_bench_when_an_option_is_invalid_says_so_in_one_line(capsys, arguments, words):
+def test_bench_rejects_an_invalid_option_in_one_line(capsys, arguments, words):
     assert main(["bench", *arguments]) == 2
     out, err = capsys.readouterr()
     assert (out, err.count("\n")) == ("", 1)
@@ -62,7 +62,7 @@ def test_bench_when_an_option_is_invalid_says_so_in_one_line(capsys, arguments, 
 
 
 @pytest.mark.slow
-def test_bench_when_no_round_ends_in_time_says_so(capsys, monkeypatch):
+def test_bench_fails_if_no_round_finishes_in_time(capsys, monkeypatch):
     def begin_and_wait(sender):
         sender.accumulator.worker(sender.name)
         with contextlib.suppress(gq.CancelledError, gq.ClosedError):

@@ -35,7 +35,7 @@ def fails_with_one_line(capsys, *arguments: str) -> str:
 # Runs that succeed
 
 
-def test_demo_report_names_the_worker_that_sleeps(text, tmp_path, capsys):
+def test_demo_report_names_the_straggler(text, tmp_path, capsys):
     page = tmp_path / "run.html"
     assert (
         main(["demo", "--text", str(text), *QUICK, "--straggler", "50", "--required", "4", "--report", str(page)]) == 0
@@ -47,13 +47,13 @@ def test_demo_report_names_the_worker_that_sleeps(text, tmp_path, capsys):
 @pytest.mark.parametrize(
     "options", [["missing/run.html"], ["."], ["-"], ["text.txt"], ["x", "--output", "x"], ["run.html", "--study"]]
 )
-def test_demo_rejects_a_report_that_it_cannot_or_must_not_write(text, capsys, monkeypatch, options):
+def test_demo_rejects_an_unusable_report_path(text, capsys, monkeypatch, options):
     monkeypatch.chdir(text.parent)
     assert "'--report'" in fails_with_one_line(capsys, "demo", "--text", str(text), "--report", *options)
     assert (os.listdir(), text.read_text()) == (["text.txt"], TEXT)
 
 
-def test_demo_when_run_prints_progress_and_neighbors_and_succeeds(text, capsys):
+def test_demo_prints_progress_and_neighbors(text, capsys):
     assert main(["demo", "--text", str(text), *QUICK]) == 0
     out, err = capsys.readouterr()
     assert err == ""
@@ -68,7 +68,7 @@ def test_demo_when_run_prints_progress_and_neighbors_and_succeeds(text, capsys):
 
 
 @pytest.mark.slow
-def test_demo_when_comparing_prints_a_table_of_both_quorums(text, capsys):
+def test_demo_compare_prints_a_table_of_both_quorums(text, capsys):
     assert main(["demo", "--text", str(text), *QUICK, "--compare", "1"]) == 0
     out = capsys.readouterr().out
     assert re.search(r"quorum .* steps/s .* stale share .* loss", out)
@@ -76,12 +76,12 @@ def test_demo_when_comparing_prints_a_table_of_both_quorums(text, capsys):
         row = re.search(rf"{quorum} \W+ (\d+\.\d) \W+ (\d+)% \W+ (\d\.\d+) ", out)
         assert row, out
         assert float(row[1]) > 0
-    assert re.search(r"4 of 4 \W+ \S+ \W+ 0% ", out)  # with everyone required nothing can be late
+    assert re.search(r"4 of 4 \W+ \S+ \W+ 0% ", out)  # No gradient can be stale if all workers are required.
     assert out.splitlines()[-2].startswith("The smaller quorum does not wait for the slowest workers")
 
 
 @pytest.mark.slow
-def test_demo_when_all_are_required_compares_with_one_fewer(text, capsys):
+def test_demo_compares_a_full_quorum_with_one_worker_fewer(text, capsys):
     arguments = ["demo", "--text", str(text), *QUICK, "--compare", "1", "--workers", "2", "--required", "2"]
     assert main(arguments) == 0
     out = capsys.readouterr().out
@@ -90,27 +90,27 @@ def test_demo_when_all_are_required_compares_with_one_fewer(text, capsys):
 
 
 @pytest.mark.parametrize("workers", [1, 2, 9])
-def test_demo_when_workers_are_few_or_many_succeeds(text, workers, capsys):
+def test_demo_succeeds_with_few_or_many_workers(text, workers, capsys):
     assert main(["demo", "--text", str(text), *QUICK, "--workers", str(workers)]) == 0
     assert f"quorum {max(workers - 1, 1)};" in capsys.readouterr().out
 
 
-def test_demo_when_a_step_needs_one_succeeds(text):
+def test_demo_succeeds_with_a_quorum_of_one(text):
     assert main(["demo", "--text", str(text), *QUICK, "--required", "1"]) == 0
 
 
-def test_demo_when_the_engine_is_named_uses_it(text):
+def test_demo_accepts_the_reference_engine(text):
     assert main(["demo", "--text", str(text), *QUICK, "--engine", "reference"]) == 0
 
 
 @pytest.mark.slow
-def test_demo_when_the_straggler_sleeps_a_minute_does_not_wait_for_it(text, capsys):
+def test_demo_does_not_wait_for_a_straggler_that_sleeps_a_minute(text, capsys):
     arguments = ["demo", "--text", str(text), *QUICK, "--straggler", "60000", "--compare", "1"]
     assert main(arguments) == 0
     assert re.search(r"4 of 4 \W+ 0\.0 ", capsys.readouterr().out)
 
 
-# Input that cannot be used
+# Invalid input
 
 
 @pytest.mark.parametrize(
@@ -123,7 +123,7 @@ def test_demo_when_the_straggler_sleeps_a_minute_does_not_wait_for_it(text, caps
         (b"spam \xff eggs", "is not UTF-8 text"),
     ],
 )
-def test_demo_when_the_text_is_unusable_says_so_in_one_line(tmp_path, capsys, content, words):
+def test_demo_rejects_an_unusable_text_in_one_line(tmp_path, capsys, content, words):
     path = tmp_path / "text.txt"
     if content is not None:
         path.write_bytes(content)
@@ -132,7 +132,7 @@ def test_demo_when_the_text_is_unusable_says_so_in_one_line(tmp_path, capsys, co
     assert words in err
 
 
-def test_demo_when_the_text_is_a_folder_says_so_in_one_line(tmp_path, capsys):
+def test_demo_rejects_a_folder_as_text_in_one_line(tmp_path, capsys):
     assert "Is a directory" in fails_with_one_line(capsys, "demo", "--text", str(tmp_path))
 
 
@@ -156,15 +156,15 @@ def test_demo_when_the_text_is_a_folder_says_so_in_one_line(tmp_path, capsys):
         (["surplus"], "surplus"),
     ],
 )
-def test_demo_when_an_option_is_invalid_says_so_in_one_line(capsys, arguments, words):
+def test_demo_rejects_an_invalid_option_in_one_line(capsys, arguments, words):
     assert words in fails_with_one_line(capsys, "demo", *arguments)
 
 
-def test_command_when_unknown_says_so_in_one_line(capsys):
+def test_unknown_command_is_rejected_in_one_line(capsys):
     assert "No such command" in fails_with_one_line(capsys, "dmeo")
 
 
-# The program
+# The executable
 
 
 def run(*arguments: str, **options) -> subprocess.CompletedProcess[str]:
@@ -172,33 +172,33 @@ def run(*arguments: str, **options) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.slow
-def test_version_when_asked_is_printed():
+def test_version_option_prints_the_version():
     done = run(sys.executable, "-m", "gradquorum", "--version")
     assert (done.returncode, done.stdout) == (0, f"gradquorum, version {gq.__version__}\n")
 
 
-def test_command_when_given_nothing_prints_help(capsys):
+def test_command_without_arguments_prints_help(capsys):
     assert main([]) == 0
     out = capsys.readouterr().out
     assert "demo" in out
-    assert "..." not in out.partition("Commands:")[2]  # no sentence is cut off
+    assert "..." not in out.partition("Commands:")[2]  # No description is truncated.
 
 
 @pytest.mark.parametrize("missing", ["click", "rich"])
-def test_command_when_a_dependency_is_missing_says_what_to_install(missing):
+def test_missing_dependency_error_says_what_to_install(missing):
     program = f"import sys; sys.modules[{missing!r}] = None; import gradquorum.cli as cli; exit(cli.main([]))"
     done = run(sys.executable, "-c", program)
     assert done.returncode == 1
     assert done.stderr == f"gradquorum: {missing} is missing: pip install click rich (the 'cli' extra)\n"
 
 
-def test_library_when_imported_imports_neither_click_nor_rich():
+def test_importing_gradquorum_imports_neither_click_nor_rich():
     program = "import sys, gradquorum; print(sorted({'click', 'rich'} & set(sys.modules)))"
     assert run(sys.executable, "-c", program).stdout == "[]\n"
 
 
 @pytest.mark.slow
-def test_demo_when_standard_output_is_ascii_still_succeeds(tmp_path):
+def test_demo_succeeds_with_ascii_stdout(tmp_path):
     path = tmp_path / "text.txt"
     path.write_text(TEXT.replace("word", "größe"), encoding="utf-8")
     arguments = ["-X", "utf8=0", "-m", "gradquorum", "demo", "--text", str(path), *QUICK, "--compare", "1"]
@@ -209,16 +209,16 @@ def test_demo_when_standard_output_is_ascii_still_succeeds(tmp_path):
 
 @pytest.mark.posix
 @pytest.mark.slow
-def test_demo_when_interrupted_says_so_in_one_line_and_exits_130(text):
+def test_interrupted_demo_prints_one_line_and_exits_with_130(text):
     command = [sys.executable, "-m", "gradquorum", "demo", "--text", str(text)]
     command += ["--epochs", "10000", "--straggler", "60000"]
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdout=pipe, stderr=pipe, text=True) as process:
         try:
             for _ in range(3):
-                process.stdout.readline()  # the third is the first of the progress: all threads are at work
+                process.stdout.readline()  # The third line reports progress, so all threads are running.
             process.send_signal(signal.SIGINT)
-            _, err = process.communicate(timeout=100)  # the sleeping straggler does not hold it up
+            _, err = process.communicate(timeout=100)  # The sleeping straggler must not delay the exit.
         finally:
             process.kill()
     assert (process.returncode, err) == (130, "gradquorum: interrupted\n")

@@ -1,4 +1,4 @@
-"""The files of `gradquorum demo`: texts as people save them, and the vectors that it writes."""
+"""The files of `gradquorum demo`: input texts in various encodings and formats, and the output vectors."""
 
 import bz2
 import errno
@@ -28,7 +28,7 @@ UTF8 = GERMAN.encode()
 
 @pytest.fixture
 def demo(tmp_path, capsys):
-    """Run the demo on a file of these bytes; return its status, output and errors."""
+    """Return a function that runs the demo on a file with the given bytes, and returns status, stdout and stderr."""
 
     def run(data, *arguments):
         (tmp_path / "text").write_bytes(data)
@@ -44,7 +44,7 @@ def assert_learns_german(result):
     assert re.search(r"^  größe\d\d  größe\d\d, ", out, re.MULTILINE)
 
 
-def refusal(result):
+def error_line(result):
     status, out, err = result
     assert (status, out, err.count("\n")) == (2, "", 1)
     return err
@@ -57,7 +57,7 @@ def zipped(name):
 
 
 def sentences(first, length, separator):
-    """Return the words of TEXT in the script that begins at a code point, eight to a line."""
+    """Return the words of TEXT in the script that starts at code point `first`, with eight words per line."""
     words = [chr(first + int(word[4:]) % 40) * length for word in TEXT.split()]
     return "\n".join(separator.join(words[i : i + 8]) for i in range(0, len(words), 8)).encode()
 
@@ -76,14 +76,14 @@ SAVED = {
 
 
 @pytest.mark.parametrize("form", SAVED)
-def test_text_gives_the_same_words_however_it_was_saved(demo, form):
+def test_text_gives_the_same_words_in_every_encoding_and_compression(demo, form):
     assert_learns_german(demo(SAVED[form]))
 
 
 @pytest.mark.parametrize("encoding", ["cp1252", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
-def test_text_in_an_unmarked_encoding_is_rejected_with_a_fix_that_works(demo, encoding):
+def test_unmarked_encoding_is_rejected_and_the_suggested_option_works(demo, encoding):
     data = GERMAN.encode(encoding)
-    cure = re.search(r"--encoding \S+", refusal(demo(data)))[0]
+    cure = re.search(r"--encoding \S+", error_line(demo(data)))[0]
     assert_learns_german(demo(data, *cure.split()))
 
 
@@ -106,18 +106,18 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("words", REFUSED)
-def test_file_that_is_not_read_gets_one_line_with_the_cause(demo, words):
-    assert words in refusal(demo(REFUSED[words]))
+def test_unreadable_file_is_rejected_in_one_line_with_the_cause(demo, words):
+    assert words in error_line(demo(REFUSED[words]))
 
 
 @pytest.mark.parametrize("name", ["klingon", "hex", ""])
 def test_unknown_encoding_is_rejected(demo, name):
-    assert "expected a text encoding" in refusal(demo(UTF8, "--encoding", name))
+    assert "expected a text encoding" in error_line(demo(UTF8, "--encoding", name))
 
 
 @pytest.mark.parametrize(("first", "length"), [(0x4E00, 1), (0x3042, 2), (0x0E01, 4)], ids=["Han", "kana", "Thai"])
-def test_script_without_spaces_is_rejected_until_it_has_them(demo, first, length):
-    assert "no spaces between its words" in refusal(demo(sentences(first, length, "") * 2))
+def test_script_without_spaces_is_accepted_only_if_segmented(demo, first, length):
+    assert "no spaces between its words" in error_line(demo(sentences(first, length, "") * 2))
     status, out, _ = demo(sentences(first, length, " "))
     assert status == 0
     assert re.match(r"3,000 words of .*, 40 different", out)
@@ -136,12 +136,12 @@ def test_script_without_spaces_is_rejected_until_it_has_them(demo, first, length
         ("__init__ utf_8 x 3", "__init__ utf_8"),
     ],
 )
-def test_words_are_whole_and_in_one_form(text, words):
+def test_split_words_normalizes_words_and_keeps_them_whole(text, words):
     assert split_words(text) == words.split()
 
 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
-def test_limit_applies_to_the_unpacked_text_and_drops_a_character_that_it_cuts(tmp_path, pack):
+def test_size_limit_applies_after_decompression_and_drops_a_split_character(tmp_path, pack):
     (tmp_path / "text").write_bytes(pack(("a" + "é" * (MAX_BYTES // 2 + 10)).encode()))
     assert read_text(tmp_path / "text") == ("a" + "é" * (MAX_BYTES // 2 - 1), True)
 
@@ -173,7 +173,7 @@ def test_output_has_the_vectors_whose_neighbors_were_printed(demo, tmp_path, nam
     ],
 )
 def test_bad_output_is_rejected_before_training(demo, tmp_path, name, words):
-    assert words in refusal(demo(UTF8, "--output", tmp_path / name))
+    assert words in error_line(demo(UTF8, "--output", tmp_path / name))
     assert os.listdir(tmp_path) == ["text"]
     assert (tmp_path / "text").read_bytes() == UTF8
 
@@ -181,11 +181,11 @@ def test_bad_output_is_rejected_before_training(demo, tmp_path, name, words):
 @pytest.mark.posix
 def test_output_is_rejected_in_a_study_and_for_a_pipe(demo, tmp_path):
     os.mkfifo(tmp_path / "pipe")
-    assert "not a regular file" in refusal(demo(UTF8, "--output", tmp_path / "pipe"))
-    assert "a study keeps no vectors" in refusal(demo(UTF8, "--output", tmp_path / "v", "--study", tmp_path))
+    assert "not a regular file" in error_line(demo(UTF8, "--output", tmp_path / "pipe"))
+    assert "a study keeps no vectors" in error_line(demo(UTF8, "--output", tmp_path / "v", "--study", tmp_path))
 
 
-def test_output_that_fails_leaves_the_old_file(demo, tmp_path, monkeypatch):
+def test_failed_output_write_keeps_the_old_file(demo, tmp_path, monkeypatch):
     def full(_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -199,7 +199,7 @@ def test_output_that_fails_leaves_the_old_file(demo, tmp_path, monkeypatch):
 
 
 @pytest.mark.posix
-def test_output_keeps_every_bit_and_the_link_and_permissions_of_the_old_file(tmp_path):
+def test_output_is_lossless_and_keeps_the_symlink_and_permissions(tmp_path):
     (tmp_path / "old").touch(0o600)
     (tmp_path / "link").symlink_to("old")
     vectors = np.random.default_rng(0).standard_normal((1, 100), np.float32)

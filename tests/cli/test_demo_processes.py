@@ -23,7 +23,7 @@ def examples():
     return Examples.from_corpus(Corpus.from_text(TEXT), seed=0)
 
 
-def test_training_by_processes_is_bitwise_identical_to_training_by_threads(examples, server):
+def test_training_with_processes_is_bitwise_identical_to_threads(examples, server):
     trained = []
     for where in (None, server):
         training = Training(examples, SETTINGS, where)
@@ -35,7 +35,7 @@ def test_training_by_processes_is_bitwise_identical_to_training_by_threads(examp
 
 
 @pytest.mark.parametrize(("number", "error"), [(signal.SIGKILL, ChildProcessError), (signal.SIGINT, KeyboardInterrupt)])
-def test_training_when_a_worker_dies_or_on_ctrl_c_ends_and_leaves_no_process(examples, server, number, error):
+def test_dead_worker_or_ctrl_c_ends_training_and_leaves_no_process(examples, server, number, error):
     seen = []
 
     def strike(_):
@@ -49,7 +49,7 @@ def test_training_when_a_worker_dies_or_on_ctrl_c_ends_and_leaves_no_process(exa
     assert (len(workers), living(template)) == (3, [])
 
 
-def test_training_by_processes_counts_their_stale_gradients(examples, server):
+def test_training_with_processes_counts_stale_gradients(examples, server):
     def stop_at_the_first(progress):
         if progress.stale:
             training.group.close(for_all=True)
@@ -58,12 +58,12 @@ def test_training_by_processes_counts_their_stale_gradients(examples, server):
     assert training.run(seconds=30, on_step=stop_at_the_first).stale > 0
 
 
-def test_training_by_processes_ends_in_time_though_one_sleeps(examples, server):
+def test_training_with_processes_ends_on_time_despite_a_sleeping_worker(examples, server):
     settings = Settings(workers=2, required=2, dim=8, batch_size=128, straggler=60.0)
     assert Training(examples, settings, server).run(seconds=0.5).steps == 0
 
 
-def test_demo_by_processes_prints_what_it_prints_by_threads(tmp_path, capsys):
+def test_demo_with_processes_prints_progress_and_the_comparison(tmp_path, capsys):
     path = tmp_path / "text.txt"
     path.write_text(TEXT)
     arguments = ["--dim", "8", "--epochs", "1", "--straggler", "1", "--compare", "1"]
@@ -85,7 +85,7 @@ def test_demo_by_processes_prints_what_it_prints_by_threads(tmp_path, capsys):
         (["--processes", "2", "--required", "3"], "'--required': 3 is more than --processes 2"),
     ],
 )
-def test_demo_when_processes_cannot_be_says_so_in_one_line(capsys, arguments, words):
+def test_demo_rejects_invalid_use_of_processes_in_one_line(capsys, arguments, words):
     assert main(["demo", *arguments]) == 2
     out, err = capsys.readouterr()
     assert (out, err.count("\n")) == ("", 1)

@@ -17,12 +17,12 @@ pytestmark = [pytest.mark.ray, pytest.mark.slow]
 SETTINGS = Settings(workers=3, required=3, dim=8, batch_size=128)
 
 
-def test_training_by_actors_is_bitwise_identical_to_training_by_threads(ray_cluster, tmp_path):
+def test_training_with_actors_is_bitwise_identical_to_threads(ray_cluster, tmp_path):
     examples = Examples.from_corpus(Corpus.from_text(TEXT), seed=0)
     trained = []
 
     def save_report(progress):
-        if progress.pairs >= 10 * 128:  # as the command does, at the last step
+        if progress.pairs >= 10 * 128:  # The command also saves its report at the last step.
             training.group.save_report(tmp_path / f"{where}.html")
 
     for where in (None, "ray"):
@@ -35,7 +35,7 @@ def test_training_by_actors_is_bitwise_identical_to_training_by_threads(ray_clus
     assert "<svg" in (tmp_path / "ray.html").read_text()
 
 
-def test_demo_on_ray_says_in_one_line_that_it_has_lost_a_shard(monkeypatch, capsys):
+def test_demo_on_ray_reports_a_dead_shard_in_one_line(monkeypatch, capsys):
     def lose(*arguments):
         raise parameters_lost()
 
@@ -48,6 +48,6 @@ def test_demo_on_ray_says_in_one_line_that_it_has_lost_a_shard(monkeypatch, caps
 
 
 @pytest.mark.parametrize("others", [["--processes", "2"], ["--study"]])
-def test_demo_on_ray_rejects_what_does_not_go_with_it(capsys, others):
+def test_demo_on_ray_rejects_incompatible_options(capsys, others):
     assert main(["demo", "--ray", *others]) != 0
     assert "--ray" in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""``gradquorum doctor``: what works, what does not, and what is not there."""
+"""``gradquorum doctor`` reports which components work, fail or are missing."""
 
 import os
 import subprocess
@@ -14,7 +14,7 @@ from tests.support import TIMEOUT
 
 
 def doctor(*path):
-    """Run it where these folders come first among those that packages are looked for in."""
+    """Run `doctor` with the given folders at the front of PYTHONPATH."""
     command = [sys.executable, "-m", "gradquorum", "doctor"]
     folders = filter(None, [*map(str, path), os.environ.get("PYTHONPATH")])
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(folders)}
@@ -22,8 +22,8 @@ def doctor(*path):
     return done, {line.split()[0]: line.split(maxsplit=2)[1:] for line in done.stdout.splitlines()[2:-1]}
 
 
-def test_doctor_checks_what_is_there_and_says_what_fails(tmp_path):
-    for package in ("jax", "tensorflow", "torch", "ray"):  # whatever is installed
+def test_doctor_checks_each_component_and_reports_failures(tmp_path):
+    for package in ("jax", "tensorflow", "torch", "ray"):  # These files shadow the installed packages.
         (tmp_path / f"{package}.py").write_text("raise ImportError('libsomething.so.1 is missing')")
     done, checks = doctor(tmp_path)
     assert (checks["engine"][0], checks["processes"][0]) == ("ok", "ok" if is_linux() else "no")
@@ -37,7 +37,7 @@ def test_doctor_checks_what_is_there_and_says_what_fails(tmp_path):
 
 
 @pytest.mark.slow
-def test_command_whose_output_nobody_reads_to_its_end_ends_in_silence():
+def test_command_exits_silently_on_a_broken_pipe():
     command = [sys.executable, "-m", "gradquorum", "doctor"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         process.stdout.close()
@@ -49,7 +49,7 @@ def test_command_whose_output_nobody_reads_to_its_end_ends_in_silence():
 @pytest.mark.parametrize(
     ("fault", "line"), [(None, "ok      this PyTorch passes"), ("why", "FAILED  RuntimeError: why")]
 )
-def test_doctor_says_whether_pytorch_passes_our_check(fault, line, monkeypatch, capsys):
+def test_doctor_reports_the_result_of_the_pytorch_self_check(fault, line, monkeypatch, capsys):
     self_check = pytest.importorskip("gradquorum.torch.weights.self_check")
     monkeypatch.setattr("gradquorum.cli.doctor._EXTRAS", {"torch": ("torch", "gradquorum.torch")})
     if fault:

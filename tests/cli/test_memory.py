@@ -45,7 +45,7 @@ def assert_one_line(capfd, status, words="gradquorum: out of memory"):
         (["doctor"], ImportError("_x.so: failed to map segment from shared object")),
     ],
 )
-def test_command_without_memory_says_so_in_one_line(command, error, monkeypatch, capfd):
+def test_out_of_memory_is_reported_in_one_line(command, error, monkeypatch, capfd):
     monkeypatch.setattr(gradquorum.commands[command[0]], "callback", raising(error))
     assert_one_line(capfd, main(command))
 
@@ -56,13 +56,13 @@ def test_other_errors_keep_their_traceback(monkeypatch):
         main(["doctor"])
 
 
-def test_worker_thread_without_memory_ends_the_demo_in_one_line(tmp_path, monkeypatch, capfd):
+def test_out_of_memory_in_a_worker_thread_is_reported_in_one_line(tmp_path, monkeypatch, capfd):
     (tmp_path / "text").write_text(TEXT)
     monkeypatch.setattr(model, "gradients", raising(MemoryError()))
     assert_one_line(capfd, main(["demo", "--text", str(tmp_path / "text")]))
 
 
-def test_background_thread_and_log_record_without_memory_get_one_line_each(monkeypatch, capfd, caplog):
+def test_out_of_memory_in_a_background_thread_or_log_record_prints_one_line(monkeypatch, capfd, caplog):
     def command():
         thread = threading.Thread(target=raising(MemoryError()))
         thread.start()
@@ -91,20 +91,20 @@ class Killed:
     ("worker", "words"),
     [(TooLargeToReceive, "gradquorum: out of memory"), (Killed, "a worker process died, perhaps out of memory")],
 )
-def test_worker_process_without_memory_ends_the_command_in_one_line(worker, words, monkeypatch, capfd):
+def test_out_of_memory_in_a_worker_process_is_reported_in_one_line(worker, words, monkeypatch, capfd):
     monkeypatch.setattr(bench, "_Sender", lambda *_: worker())
     assert_one_line(capfd, main([*BENCH, "--processes", "1"]), words)
 
 
 @pytest.mark.slow
-def test_worker_process_without_room_for_its_message_ends_the_command_in_one_line(monkeypatch, capfd):
+def test_message_too_large_for_a_worker_process_is_reported_in_one_line(monkeypatch, capfd):
     monkeypatch.setattr(processes, "LENGTH", types.SimpleNamespace(size=8, pack=lambda _: template.LENGTH.pack(2**62)))
     assert_one_line(capfd, main([*BENCH, "--processes", "1"]), "a worker process died, perhaps out of memory")
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(30)
-def test_thread_that_watches_the_processes_and_cannot_start_ends_the_command_in_one_line(monkeypatch, capfd):
+def test_failure_to_start_the_monitor_thread_is_reported_in_one_line(monkeypatch, capfd):
     start = threading.Thread.start
 
     def start_unless_executor(thread):
@@ -115,7 +115,7 @@ def test_thread_that_watches_the_processes_and_cannot_start_ends_the_command_in_
 
 
 @pytest.mark.slow
-def test_server_without_a_thread_for_a_worker_ends_the_command_in_one_line(monkeypatch, capfd):
+def test_failure_to_start_a_connection_thread_is_reported_in_one_line(monkeypatch, capfd):
     start = threading.Thread.start
 
     def start_unless_connection(thread):
@@ -127,7 +127,7 @@ def test_server_without_a_thread_for_a_worker_ends_the_command_in_one_line(monke
 
 @pytest.mark.slow
 @pytest.mark.timeout(30)
-def test_last_worker_process_that_dies_before_it_joins_ends_the_command(monkeypatch, capfd):
+def test_command_exits_if_the_last_worker_dies_before_joining(monkeypatch, capfd):
     sender = bench._Sender
     monkeypatch.setattr(bench, "_Sender", lambda name, *rest: Killed() if name else sender(name, *rest))
     assert_one_line(capfd, main([*BENCH, "--processes", "2"]), "a worker process died")

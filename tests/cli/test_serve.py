@@ -1,4 +1,4 @@
-"""``gradquorum serve``: what becomes of takes and clients when it is told to end."""
+"""Startup and shutdown of ``gradquorum serve``, and the effect of a shutdown on takes and clients."""
 
 import os
 import resource
@@ -21,9 +21,9 @@ def serve(address, *options):
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
-def test_serve_when_told_to_end_cancels_waiting_takes_and_exits_with_0(tmp_path, run_thread, number):
+def test_signal_cancels_waiting_takes_and_serve_exits_with_0(tmp_path, run_thread, number):
     address = tmp_path / "server"
-    before = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # under nohup it is ignored, also by what we start
+    before = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # Under nohup, the child would inherit an ignored SIGHUP.
     try:
         process = serve(address)
     finally:
@@ -35,7 +35,7 @@ def test_serve_when_told_to_end_cancels_waiting_takes_and_exits_with_0(tmp_path,
             future = acc.submit_take(1)
             accept(acc, [0], ROWS[:1])
             accept(acc, [0], ROWS[:1])
-            assert call.result().num_gradients == future.result(TIMEOUT).num_gradients == 1  # both had been waiting
+            assert call.result().num_gradients == future.result(TIMEOUT).num_gradients == 1  # Both takes were waiting.
             call, future = run_thread(acc.take_grad, 1), acc.submit_take(2)
             process.send_signal(number)
             errors = [call.error(), future.exception(TIMEOUT)]
@@ -52,8 +52,8 @@ def test_serve_when_told_to_end_cancels_waiting_takes_and_exits_with_0(tmp_path,
 
 
 @pytest.mark.slow
-def test_serve_started_by_who_has_the_signal_blocked_ends_anyway(tmp_path):
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # what we start inherits that
+def test_serve_exits_on_sigterm_even_if_it_inherited_it_blocked(tmp_path):
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # The child inherits the signal mask.
     try:
         process = serve(tmp_path / "server")
     finally:
@@ -67,7 +67,7 @@ def test_serve_started_by_who_has_the_signal_blocked_ends_anyway(tmp_path):
 
 
 @pytest.mark.slow
-def test_serve_may_open_as_many_files_as_the_system_allows(tmp_path):
+def test_serve_raises_its_open_file_limit_to_the_hard_limit(tmp_path):
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(200, limits[1]), limits[1]))
     try:
@@ -82,7 +82,7 @@ def test_serve_may_open_as_many_files_as_the_system_allows(tmp_path):
 
 
 @pytest.mark.slow
-def test_serve_at_a_url_is_rejected_as_it_was_written():
+def test_serve_rejects_a_url_and_quotes_it_unchanged():
     command = [*STRICT_PYTHON, "-m", "gradquorum", "serve", "--address", "tcp://0.0.0.0:80"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
     assert done.returncode == 1
@@ -90,7 +90,7 @@ def test_serve_at_a_url_is_rejected_as_it_was_written():
 
 
 @pytest.mark.slow
-def test_serve_whose_output_nobody_reads_any_more_ends_with_0(tmp_path):
+def test_serve_exits_with_0_despite_a_broken_pipe(tmp_path):
     with serve(tmp_path / "server") as process:
         process.stdout.close()
         process.terminate()
@@ -99,7 +99,7 @@ def test_serve_whose_output_nobody_reads_any_more_ends_with_0(tmp_path):
 
 
 @pytest.mark.slow
-def test_serve_whose_output_goes_to_a_full_disk_serves_and_ends_with_0(tmp_path):
+def test_serve_works_and_exits_with_0_with_stdout_on_a_full_disk(tmp_path):
     command = [*STRICT_PYTHON, "-m", "gradquorum", "serve", "--address", str(tmp_path / "server")]
     with open("/dev/full", "w") as full, subprocess.Popen(command, stdout=full, stderr=subprocess.PIPE) as process:
         try:
@@ -113,7 +113,7 @@ def test_serve_whose_output_goes_to_a_full_disk_serves_and_ends_with_0(tmp_path)
 
 
 @pytest.mark.slow
-def test_serve_started_with_closed_output_gives_no_file_of_its_own_that_number(tmp_path):
+def test_serve_reopens_closed_standard_streams_on_dev_null(tmp_path):
     command = ["sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh", *STRICT_PYTHON, "-m", "gradquorum", "serve"]
     with subprocess.Popen([*command, "--address", str(tmp_path / "server")]) as process:
         try:

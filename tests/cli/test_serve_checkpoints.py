@@ -1,4 +1,4 @@
-"""``gradquorum serve --checkpoint``: rounds outlive the command."""
+"""With ``gradquorum serve --checkpoint``, accumulators survive a restart of the server."""
 
 import shutil
 import signal
@@ -21,7 +21,7 @@ def start_command(address, *arguments):
 
 
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL])
-def test_command_keeps_rounds(tmp_path, how):
+def test_serve_restores_accumulators_after_a_restart(tmp_path, how):
     address, arguments = tmp_path / "server", ("--checkpoint", str(tmp_path / "kept"), "--every", "0")
     for count in range(2):
         process = start_command(address, *arguments)
@@ -38,7 +38,7 @@ def test_command_keeps_rounds(tmp_path, how):
         assert process.returncode == (0 if how == signal.SIGTERM else -signal.SIGKILL), output
 
 
-def test_command_whose_last_save_fails_says_so_and_ends_with_1(tmp_path):
+def test_serve_reports_a_failed_final_save_and_exits_with_1(tmp_path):
     process = start_command(tmp_path / "server", "--checkpoint", str(tmp_path / "kept"))
     try:
         acc = gq.SparseConditionalAccumulator("float32", (10, 1), "emb", target=tmp_path / "server")
@@ -51,7 +51,7 @@ def test_command_whose_last_save_fails_says_so_and_ends_with_1(tmp_path):
     assert "'emb' could not be saved" in output
 
 
-def test_command_needs_a_folder_to_save_to(tmp_path):
+def test_every_option_requires_checkpoint_option(tmp_path):
     process, output = start_command(tmp_path / "server", "--every", "1")
     assert process.returncode == 2
     assert "--every needs --checkpoint" in output

@@ -1,4 +1,4 @@
-"""`gradquorum demo --study`: what it measures, what it concludes, and what it writes."""
+"""The measurements, verdicts and output files of `gradquorum demo --study`."""
 
 import itertools
 import json
@@ -30,7 +30,7 @@ def examples():
 
 
 def curves_that_take(times, num_seeds=3):
-    """Return curves that go from loss 2 to 1 in a straight line, in so many seconds for each regime."""
+    """Return settings, and curves whose loss falls linearly from 2 to 1 in the given seconds per regime and seed."""
     settings = replace(SHORT, num_seeds=num_seeds)
     return settings, [
         Curve(stragglers.name, regime.name, seed, [0.0, times[regime.name][seed]], [0, 100], [2.0, 1.0], steps=10)
@@ -40,12 +40,12 @@ def curves_that_take(times, num_seeds=3):
     ]
 
 
-# Measuring
+# Measurements
 
 
 def test_study_trains_each_regime_under_each_kind_of_stragglers(examples):
     seen = []
-    curves = run_study(examples, replace(SHORT, seconds=2.0), seen.append)  # long for a busy machine
+    curves = run_study(examples, replace(SHORT, seconds=2.0), seen.append)  # This is enough for a busy machine.
     assert seen == curves
     found = [(curve.stragglers, curve.regime) for curve in curves]
     assert found == list(itertools.product(("none", "tail"), ("all 3", "2 of 3", "async")))
@@ -62,19 +62,19 @@ def test_study_trains_each_regime_under_each_kind_of_stragglers(examples):
 
 
 class _AtOnce(threading.Timer):
-    """A timer whose time is over when it starts, whatever else the machine does."""
+    """A timer that fires as soon as it starts, regardless of the machine's load."""
 
     def start(self):
         self.function()
 
 
-def test_study_whose_time_is_over_at_once_has_the_beginning_and_no_steps(examples, monkeypatch):
+def test_study_with_an_immediate_timeout_records_only_the_initial_point(examples, monkeypatch):
     monkeypatch.setattr(threading, "Timer", _AtOnce)
     curves = run_study(examples, SHORT)
     assert [(curve.gradients, curve.steps) for curve in curves] == [([0], 0)] * 6
 
 
-def test_study_when_a_worker_fails_raises_it_and_leaves_no_thread(examples, monkeypatch):
+def test_study_raises_the_error_of_a_failed_worker(examples, monkeypatch):
     def fail(self, batch):
         raise ZeroDivisionError
 
@@ -83,7 +83,7 @@ def test_study_when_a_worker_fails_raises_it_and_leaves_no_thread(examples, monk
         run_study(examples, replace(SHORT, seconds=60))
 
 
-def test_delays_are_those_of_the_seed_and_the_worker():
+def test_straggler_delays_are_determined_by_seed_and_worker():
     stragglers = Stragglers("tail", 0.01, 0.25, 0.5)
 
     def draw(seed, worker, number=400):
@@ -97,17 +97,17 @@ def test_delays_are_those_of_the_seed_and_the_worker():
     assert stragglers.words == "each gradient takes 10 ms, one in 4 takes 500 ms more"
 
 
-# Concluding
+# Verdicts
 
 
-def test_loss_is_reached_between_two_points():
+def test_time_to_target_loss_is_interpolated():
     curve = Curve("none", "all 3", 0, [0.0, 1.0, 3.0], [0, 10, 50], [4.0, 3.0, 1.0])
     assert reached(curve, 2.0) == (2.0, 30.0)
     assert reached(curve, 4.5) == (0.0, 0.0)
     assert target_loss([curve, replace(curve, losses=[4.0, 2.5, 2.6])]) == 2.5
 
 
-def test_verdict_says_that_backups_paid_only_if_they_did_for_every_seed():
+def test_verdict_claims_a_difference_only_if_every_seed_shows_it():
     everybody = (1.0, 1.0, 1.0)
     for backups, expected in (
         ((0.5, 0.6, 0.4), "a speedup of 2.00 vs. all 3 to loss 1.000 (seeds: 1.67 to 2.50): it was faster"),
@@ -126,7 +126,7 @@ def test_verdict_says_that_backups_paid_only_if_they_did_for_every_seed():
         assert lines[1].endswith("no difference beyond the spread")
 
 
-def test_verdict_of_one_seed_is_none():
+def test_one_seed_gives_no_verdict():
     times = {"all 3": [1.0], "2 of 3": [0.5], "async": [0.5]}
     settings, curves = curves_that_take(times, num_seeds=1)
     assert all(line.endswith("too few seeds to say more") for line in verdicts(curves, settings))
@@ -140,12 +140,12 @@ def test_summary_has_the_spread_over_the_seeds():
     assert (row.regime, spread.median, spread.least, spread.most) == ("all 3", 2.0, 1.0, 4.0)
 
 
-# Writing
+# Output
 
 
 @pytest.fixture
 def text(tmp_path, monkeypatch):
-    """Return a text, and let studies be short."""
+    """Return the path of a text file, and shorten all studies."""
 
     def run_short(examples, settings, on_trial):
         return run_study(examples, replace(settings, seconds=0.1, base=0.001), on_trial)
@@ -160,7 +160,7 @@ def study(text, *arguments):
     return main(["demo", "--text", str(text), "--dim", "4", "--seeds", "1", "--straggler", "2", *arguments])
 
 
-def test_study_prints_tables_and_verdicts_and_writes_all_it_found(text, tmp_path, capsys):
+def test_study_prints_tables_and_verdicts_and_writes_json(text, tmp_path, capsys):
     folder = tmp_path / "a" / "b"
     assert study(text, "--seed", "7", "--study", str(folder)) == 0
     out, err = capsys.readouterr()
@@ -187,7 +187,7 @@ def test_study_without_matplotlib_says_what_to_install(text, tmp_path, capsys, m
 
 @pytest.mark.frameworks
 @pytest.mark.filterwarnings("default")
-def test_study_plots_both_formats(tmp_path):
+def test_study_plots_svg_and_png(tmp_path):
     pytest.importorskip("matplotlib")
     settings, curves = curves_that_take({"all 3": (1.0, 2.0, 4.0), "2 of 3": (1.0,) * 3, "async": (1.0,) * 3})
     paths = [tmp_path / "study.svg", tmp_path / "study.png"]
@@ -201,7 +201,7 @@ def test_seeds_without_a_study_are_rejected(text, capsys):
     assert "'--seeds': only a study has several seeds: add --study" in capsys.readouterr().err
 
 
-def test_study_without_a_folder_writes_to_one_of_its_own_name(text, tmp_path, capsys, monkeypatch):
+def test_study_writes_to_a_folder_named_study_by_default(text, tmp_path, capsys, monkeypatch):
     monkeypatch.chdir(tmp_path)
     assert study(text, "--study") == 0
     assert (tmp_path / "study" / "study.json").exists()
@@ -221,7 +221,7 @@ def test_study_without_a_folder_writes_to_one_of_its_own_name(text, tmp_path, ca
         ),
     ],
 )
-def test_study_rejects_what_cannot_be_in_one_line(text, tmp_path, capsys, monkeypatch, arguments, words):
+def test_study_rejects_invalid_options_in_one_line(text, tmp_path, capsys, monkeypatch, arguments, words):
     monkeypatch.chdir(tmp_path)
     assert study(text, "--study", *arguments) == 2
     out, err = capsys.readouterr()

@@ -1,4 +1,4 @@
-"""``gradquorum top``: what the rounds of a server wait for, and which worker is slow."""
+"""``gradquorum top`` shows what a server's accumulators are waiting for, and which worker is slow."""
 
 import json
 import subprocess
@@ -27,7 +27,7 @@ def server(tmp_path):
 
 @pytest.fixture
 def acc(server):
-    """Worker b has sent nothing, c has left, and a take waits for three gradients. At step 4, 3 is published."""
+    """Return an accumulator at step 4 (3 is published). Worker b is idle, c has left, and a take needs 3 gradients."""
     acc = gq.SparseConditionalAccumulator("float32", (5, 1), "[emb]", target=server.address)
     acc.set_global_step(4)
     acc.publish(3)
@@ -41,13 +41,13 @@ def acc(server):
     return acc
 
 
-def test_look_returns_what_each_round_has_and_waits_for(server, acc):
+def test_fetch_status_returns_an_overview_of_each_accumulator(server, acc):
     (seen,) = [status.overview for status in fetch_status(server.address).rounds.values()]
     assert seen == Overview(4, 3, 2, 3, 1, 1, 0, 0, seen.num_bytes, (7, "a", "b"), ("b",))
     assert 0 < seen.num_bytes < 10_000
 
 
-def test_top_prints_the_rounds_once_where_there_is_no_terminal(server, acc):
+def test_top_prints_once_without_a_terminal(server, acc):
     done = top(server.address)
     heading, row, _, totals, slowest, _, *workers = done.stdout.splitlines()
     assert heading.split()[:3] == ["accumulator", "step", "gradients"]
@@ -72,14 +72,14 @@ def test_top_prints_all_figures_as_json(server, acc, capsys):
 
 
 @pytest.mark.slow
-def test_top_in_a_terminal_names_the_slow_one_of_four_within_five_screens_and_so_does_the_report(server, tmp_path):
+def test_top_names_the_slow_worker_within_five_screens_and_the_report_agrees(server, tmp_path):
     acc = gq.SparseConditionalAccumulator("float32", (5, 1), "emb", target=server.address)
     with terminal.training(acc):
         assert 1 <= terminal.watch(server.address) <= 5
         terminal.check_report(acc, tmp_path / "run.html")
 
 
-def test_top_in_a_terminal_draws_at_once_and_then_what_is_new_every_second(server, acc, capsys, monkeypatch):
+def test_top_in_a_terminal_draws_immediately_and_refreshes_every_second(server, acc, capsys, monkeypatch):
     def sleep(seconds):
         pauses.append((seconds, "newcomer" in capsys.readouterr().out))
         if len(pauses) == 2:
@@ -87,14 +87,14 @@ def test_top_in_a_terminal_draws_at_once_and_then_what_is_new_every_second(serve
         acc.worker("newcomer")
 
     pauses = []
-    monkeypatch.setenv("FORCE_COLOR", "1")  # Then any output counts as a terminal.
+    monkeypatch.setenv("FORCE_COLOR", "1")  # This makes any output count as a terminal.
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.setattr("gradquorum.cli.top.time", types.SimpleNamespace(sleep=sleep))
     assert main(["top", "--address", server.address]) == 130
     assert pauses == [(1.0, False), (1.0, True)]
 
 
-def test_top_shows_and_the_server_logs_a_failed_save_and_a_round_that_was_not_restored(tmp_path, capsys, caplog):
+def test_top_shows_failed_saves_and_failed_restores(tmp_path, capsys, caplog):
     def screen():
         assert main(["top", "--address", server.address, "--once"]) == 0
         return capsys.readouterr().out
@@ -118,7 +118,7 @@ def test_top_shows_and_the_server_logs_a_failed_save_and_a_round_that_was_not_re
         assert ("1 earlier saves failed" in after, "FAIL" in after, "broken" in after) == (True, False, False)
 
 
-def test_top_takes_a_socket_named_ray_for_a_server(tmp_path, monkeypatch, capsys):
+def test_top_treats_a_socket_named_ray_as_a_server(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     with gq.Server(tmp_path / "ray") as server, server.accumulator("float32", (5, 1), "emb"):
         assert main(["top", "--address", "ray"]) == 0
@@ -126,7 +126,7 @@ def test_top_takes_a_socket_named_ray_for_a_server(tmp_path, monkeypatch, capsys
 
 
 @pytest.mark.slow
-def test_top_prints_a_line_for_each_round_whatever_the_names(server):
+def test_top_escapes_control_characters_and_markup_in_names(server):
     acc = gq.SparseConditionalAccumulator("float32", shared_name="two\nlines\x1b[31m", target=server.address)
     acc.worker("[bold]\n")
     _, row, _, totals, *_, worker = top(server.address).stdout.splitlines()
@@ -135,7 +135,7 @@ def test_top_prints_a_line_for_each_round_whatever_the_names(server):
 
 
 @pytest.mark.slow
-def test_top_without_a_server_says_so(tmp_path):
+def test_top_without_a_server_fails_in_one_line(tmp_path):
     done = top(tmp_path / "nobody")
     assert done.returncode == 1
     assert done.stderr.startswith("gradquorum: ")

@@ -16,7 +16,7 @@ from tests.support import accept, wait_until
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
 
-def test_top_in_a_terminal_names_the_slow_one_of_four_within_five_screens_and_so_does_the_report(ray_cluster, tmp_path):
+def test_top_names_the_slow_worker_within_five_screens_and_the_report_agrees(ray_cluster, tmp_path):
     acc = gq.SparseConditionalAccumulator("float32", (5, 1), "watched", target="ray")
     with terminal.training(acc), confined():
         assert 1 <= terminal.watch("ray", RAY_ADDRESS=ray_cluster.get_runtime_context().gcs_address) <= 5
@@ -24,7 +24,7 @@ def test_top_in_a_terminal_names_the_slow_one_of_four_within_five_screens_and_so
     wait_until(lambda: "watched" not in {**fetch_status().rounds, **fetch_status().unavailable}, "the round's end")
 
 
-def test_top_shows_a_save_that_failed_until_one_succeeds(ray_cluster, tmp_path, capsys):
+def test_top_shows_a_failed_save_until_a_save_succeeds(ray_cluster, tmp_path, capsys):
     def seen():
         assert main(["top", "--address", "ray", "--json"]) == 0
         status = json.loads(capsys.readouterr().out)
@@ -45,12 +45,12 @@ def test_top_shows_a_save_that_failed_until_one_succeeds(ray_cluster, tmp_path, 
         acc.close(for_all=True)
 
 
-def test_top_shows_a_round_that_a_restarted_coordinator_cannot_restore(ray_cluster, tmp_path):
+def test_status_lists_an_accumulator_that_failed_to_restore_after_a_restart(ray_cluster, tmp_path):
     target = Target(lifetime="detached", durability="checkpoint", folder=tmp_path)
     with gq.SparseConditionalAccumulator("float32", (5, 1), "damaged", target=target) as acc:
         accept(acc, [0], [1.0])
         coordinator = acc._target._client.coordinator
-        acc._target._client._try_to_reconnect = lambda: None  # as if this process had ended: no call ends the round
+        acc._target._client._try_to_reconnect = lambda: None  # A reconnect would close the accumulator.
     try:
         (tmp_path / "damaged.safetensors").write_bytes(b"")
         ray_cluster.kill(coordinator, no_restart=False)

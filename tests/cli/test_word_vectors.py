@@ -1,4 +1,4 @@
-"""What the demo computes: vocabulary, pairs, the loss and its gradients; the training by threads."""
+"""The demo's vocabulary, pairs, loss and gradients, and its training with threads."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NUM_WORDS, DIM = 7, 5
 @pytest.fixture
 def tables():
     rng = np.random.default_rng(3)
-    return {name: rng.normal(size=(NUM_WORDS, DIM)) for name in ("input", "output")}  # float64, for finite differences
+    return {name: rng.normal(size=(NUM_WORDS, DIM)) for name in ("input", "output")}  # Finite differences need float64.
 
 
 def rows_of(tables, batch):
@@ -30,12 +30,12 @@ def rows_of(tables, batch):
 
 @pytest.fixture
 def batch() -> Batch:
-    """A batch with repeated ids, within a row as well, and with ids in no order."""
+    """Return a batch with unsorted ids that repeat both within and across rows."""
     return Batch(np.array([4, 1, 4, 0]), np.array([[2, 6, 6], [5, 1, 2], [2, 0, 3], [6, 2, 6]]))
 
 
 @pytest.mark.parametrize("table", ["input", "output"])
-def test_gradients_when_repeats_are_summed_equal_finite_differences(tables, batch, table):
+def test_summed_gradients_match_finite_differences(tables, batch, table):
     indices, rows = model.gradients(batch, rows_of(tables, batch))[table]
     summed = np.zeros((NUM_WORDS, DIM))
     np.add.at(summed, indices, rows)
@@ -50,33 +50,33 @@ def test_gradients_when_repeats_are_summed_equal_finite_differences(tables, batc
     np.testing.assert_allclose(summed, expected, rtol=1e-5, atol=1e-9)
 
 
-def test_gradients_when_made_are_raw(tables, batch):
+def test_gradients_keep_unsorted_and_repeated_ids(tables, batch):
     gradients = model.gradients(batch, rows_of(tables, batch))
     np.testing.assert_array_equal(gradients["input"][0], [4, 1, 4, 0])
     np.testing.assert_array_equal(gradients["output"][0], [2, 6, 6, 5, 1, 2, 2, 0, 3, 6, 2, 6])
     assert gradients["output"][1].shape == (12, DIM)
 
 
-def test_gradients_when_tables_are_float32_are_float32(tables):
+def test_gradients_of_float32_tables_are_float32(tables):
     batch = NegativeSampler(np.arange(NUM_WORDS, 0, -1)).batch(np.array([[0, 1], [2, 3]]), np.random.default_rng(0))
     gradients = model.gradients(batch, {name: rows.astype(np.float32) for name, rows in rows_of(tables, batch).items()})
     assert {rows.dtype for _, rows in gradients.values()} == {np.dtype(np.float32)}
 
 
-def test_gradients_when_scores_are_huge_are_finite(tables, batch):
+def test_gradients_are_finite_for_huge_scores(tables, batch):
     tables["input"] *= 1e4
     tables["output"] *= 1e4
     assert np.isfinite(model.loss(rows_of(tables, batch)))
     assert all(np.isfinite(rows).all() for _, rows in model.gradients(batch, rows_of(tables, batch)).values())
 
 
-def test_nearest_when_asked_orders_by_cosine_and_leaves_the_word_out():
+def test_nearest_sorts_by_cosine_and_excludes_the_query_word():
     vectors = WordVectors(np.array([[1.0, 0], [-1, 0], [9, 1], [1, 2], [-1, -2], [-9, -1]]))
     assert vectors.nearest(0, 2) == [2, 3]
     assert len(vectors.nearest(0, 100)) == 5
 
 
-def test_sampler_when_drawing_follows_the_counts():
+def test_negative_samples_follow_the_smoothed_word_counts():
     counts = np.array([1000, 100, 10, 1])
     pairs = np.zeros((20_000, 2), np.int64)
     batch = NegativeSampler(counts).batch(pairs, np.random.default_rng(0))
@@ -85,7 +85,7 @@ def test_sampler_when_drawing_follows_the_counts():
     np.testing.assert_array_equal(batch.targets[:, 0], 0)
 
 
-def test_batches_when_gone_through_are_full_and_do_not_repeat_a_pair_within_an_epoch():
+def test_batches_are_full_and_repeat_no_pair_within_an_epoch():
     pairs = np.stack([np.arange(10), np.arange(10)], 1)
     batches = NegativeSampler(np.ones(10, np.int64)).batches(pairs, 4, np.random.default_rng(0))
     first, second, third = (batch.centers for batch in islice(batches, 3))
@@ -93,7 +93,7 @@ def test_batches_when_gone_through_are_full_and_do_not_repeat_a_pair_within_an_e
     assert len(third) == 4
 
 
-def test_corpus_when_made_numbers_words_by_frequency():
+def test_corpus_numbers_words_by_frequency():
     text = " ".join(f"word_{i:02d} " * (40 - i) for i in range(30)) + " Word_00 once x 7 3.5"
     corpus = Corpus.from_text(text)
     assert corpus.words == [f"word_{i:02d}" for i in range(30)]
@@ -105,12 +105,12 @@ RARE_WORDS = " ".join(f"word{i}" for i in range(5000))
 
 
 @pytest.mark.parametrize("text", ["", "one two three", "spam " * 5000, RARE_WORDS])
-def test_corpus_when_there_are_too_few_words_raises(text):
+def test_corpus_rejects_a_text_with_too_few_words(text):
     with pytest.raises(TextError, match="too short"):
         Corpus.from_text(text)
 
 
-def test_pairs_when_drawn_are_close_and_symmetric_in_distance():
+def test_pairs_are_within_the_window_and_symmetric_in_distance():
     corpus = Corpus([f"w{i}" for i in range(1000)], np.ones(1000, np.int64), np.arange(1000))
     pairs = corpus.skip_gram_pairs(np.random.default_rng(0), window=3)
     distances, counts = np.unique(pairs[:, 1] - pairs[:, 0], return_counts=True)
@@ -119,7 +119,7 @@ def test_pairs_when_drawn_are_close_and_symmetric_in_distance():
     np.testing.assert_allclose(counts[3:], [1000, 667, 333], atol=60)
 
 
-def test_pairs_when_a_word_is_frequent_leave_most_of_it_out():
+def test_pairs_subsample_frequent_words():
     rng = np.random.default_rng(0)
     ids = np.where(rng.random(20_000) < 0.5, 0, rng.integers(1, 2000, 20_000))
     corpus = Corpus([f"w{i}" for i in range(2000)], np.bincount(ids, minlength=2000) + 1, ids)
@@ -127,7 +127,7 @@ def test_pairs_when_a_word_is_frequent_leave_most_of_it_out():
     assert 0.01 < np.mean(pairs[:, 0] == 0) < 0.1
 
 
-def test_training_when_on_one_batch_lowers_its_loss():
+def test_training_on_one_batch_lowers_its_loss():
     rng, group = np.random.default_rng(0), make_group(50, 8)
     params = make_parameters(group, 8, 0.1, seed=0)
     batch = NegativeSampler(np.ones(50, np.int64)).batch(rng.integers(0, 50, (32, 2)), rng)
@@ -138,12 +138,12 @@ def test_training_when_on_one_batch_lowers_its_loss():
     assert model.loss(params.lookup(batch.ids)) < before / 2
 
 
-def test_python_documentation_when_read_has_the_words_the_demo_shows():
+def test_python_documentation_contains_the_words_that_the_demo_shows():
     words = set(Corpus.from_text(python_documentation()).words)
     assert {"float", "bytes", "exception", "yield", "import", "list"} <= words
 
 
-# The training by several workers
+# Training with several workers
 
 
 @pytest.fixture(scope="module")
@@ -166,7 +166,7 @@ def settings(**changes) -> Settings:
 
 
 @pytest.mark.parametrize("required", [1, 3])
-def test_training_when_a_worker_fails_raises_its_error(examples, monkeypatch, required):
+def test_training_raises_the_error_of_a_failed_worker(examples, monkeypatch, required):
     calls = iter(range(1000))
     gradients = model.gradients
 
@@ -180,7 +180,7 @@ def test_training_when_a_worker_fails_raises_its_error(examples, monkeypatch, re
         Training(examples, settings(required=required)).run(seconds=60)
 
 
-def test_training_when_the_chief_fails_ends_the_workers(examples):
+def test_training_stops_the_workers_when_the_chief_fails(examples):
     def fail(_):
         raise ZeroDivisionError
 
@@ -188,12 +188,12 @@ def test_training_when_the_chief_fails_ends_the_workers(examples):
         Training(examples, settings(straggler=60)).run(on_step=fail)
 
 
-def test_training_when_its_time_is_over_ends_though_no_step_was_made(examples):
+def test_training_stops_at_its_time_limit_even_without_a_step(examples):
     progress = Training(examples, settings(required=3, straggler=60)).run(seconds=0.1)
     assert (progress.steps, progress.accepted, progress.stale_share) == (0, 0, 0)
 
 
-def test_training_when_done_has_counted_every_gradient(examples):
+def test_training_counts_every_gradient(examples):
     training, seen = Training(examples, settings()), []
     progress = training.run(num_pairs=20 * 128, on_step=lambda now: seen.append(now.pairs))
     assert len(seen) == progress.steps
@@ -202,21 +202,19 @@ def test_training_when_done_has_counted_every_gradient(examples):
     assert 0 <= progress.stale_share < 1
 
 
-def test_training_when_done_has_lowered_the_loss_on_pairs_it_never_saw(examples):
+def test_training_lowers_the_held_out_loss(examples):
     training = Training(examples, settings())
     before = training.held_out_loss()
     training.run(num_pairs=3 * len(examples.pairs))
     assert training.held_out_loss() < before - 0.1
 
 
-def test_training_when_all_are_required_gives_bitwise_identical_results_for_every_order_of_arrival(
-    examples, monkeypatch
-):
+def test_full_quorum_training_is_bitwise_identical_for_any_arrival_order(examples, monkeypatch):
     tables, apply, changed = [], GroupWorker.apply, threading.Condition()
 
     def apply_in_turn(worker, gradients, **options):
         with changed:
-            # After the seventh and last step, not all may come.
+            # The seventh step is the last, so some workers may not apply a gradient after it.
             assert changed.wait_for(lambda: len(arrivals) >= 21 or order[len(arrivals) % 3] == worker.name, timeout=60)
             arrivals.append(worker.name)
             changed.notify_all()
@@ -231,13 +229,13 @@ def test_training_when_all_are_required_gives_bitwise_identical_results_for_ever
     np.testing.assert_array_equal(*tables)
 
 
-def test_training_when_a_worker_is_slow_counts_what_it_sends_too_late(examples, monkeypatch):
+def test_training_counts_the_stale_gradient_of_a_slow_worker(examples, monkeypatch):
     asleep, woken = threading.Event(), threading.Event()
     gradients, straggle = model.gradients, Worker._straggle
 
     def sleep_until_woken(worker):
         if woken.is_set():
-            straggle(worker)  # Its second sleep lasts to the end of the training.
+            straggle(worker)  # The second sleep lasts until training ends.
         else:
             asleep.set()
             assert woken.wait(TIMEOUT)

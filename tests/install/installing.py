@@ -1,4 +1,4 @@
-"""Installs a copy of the package from its sources, beside whatever is installed here."""
+"""Helpers that install a copy of the package from source, without touching the current environment."""
 
 import os
 import shutil
@@ -14,7 +14,7 @@ SOURCES = ["pyproject.toml", "CMakeLists.txt", "README.md", "LICENSE", "cpp", "s
 
 
 def copy_sources(folder):
-    """Copy what an install needs; return the folder."""
+    """Copy the files that an install needs into `folder`, and return it."""
     folder.mkdir()
     for name in SOURCES:
         if (ROOT / name).is_dir():
@@ -48,9 +48,9 @@ def pip_install(sources, site, *settings, **environment):
 
 
 def run_python(code, site=None):
-    """Run code in a process of its own, with the package from the folder `site`, or the one installed here."""
+    """Run code in a new process. It imports the package from the folder `site`, or else from this environment."""
     command = [sys.executable, "-c", code]
-    if site is not None:  # without the hooks of an editable install, which come first
+    if site is not None:  # -S disables the hooks of an editable install, which would take precedence.
         paths = [os.fspath(site), sysconfig.get_path("purelib"), sysconfig.get_path("platlib")]
         command = [sys.executable, "-S", "-c", f"import sys; sys.path[:0] = {paths!r}\n{code}"]
     return subprocess.run(command, capture_output=True, text=True, timeout=100)

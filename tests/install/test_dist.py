@@ -35,7 +35,7 @@ def output_of(command, **options):
 
 @pytest.fixture(scope="module")
 def shell(tmp_path_factory):
-    """A function that runs a command in a fresh environment with the wheel. Only its programs are on the PATH."""
+    """Return a function that runs a command in a fresh environment with the wheel. PATH has only that environment."""
     wheel, folder = built("-*.whl"), tmp_path_factory.mktemp("fresh")
     assert not folder.is_relative_to(ROOT)
     venv.create(folder / "venv", symlinks=True)
@@ -78,7 +78,7 @@ def test_wheel_passes_the_test_commands_of_cibuildwheel(shell, system):
         assert "native" in shell(command)
 
 
-def test_wheel_is_repaired_and_holds_the_whole_package():
+def test_wheel_is_manylinux_and_contains_the_whole_package():
     wheel = built("-*.whl")
     assert re.search(rf"-manylinux\w+_{platform.machine()}\.", wheel.name)
     with zipfile.ZipFile(wheel) as archive:
@@ -89,7 +89,7 @@ def test_wheel_is_repaired_and_holds_the_whole_package():
     assert [name for name in names if ".so" in name and not name.startswith("gradquorum/_native.")] == []
 
 
-def test_sdist_holds_sources_only():
+def test_sdist_contains_only_sources():
     with tarfile.open(built(".tar.gz")) as archive:
         names = [name.partition("/")[2] for name in archive.getnames()]
     assert {"LICENSE", "CMakeLists.txt", "tests/conftest.py", "docs/training.md"} <= set(names)

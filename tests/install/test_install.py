@@ -1,4 +1,4 @@
-"""What an install does when the compiler fails, when it cannot build the kernels, and when there is none."""
+"""Installing with a compile error, with an unsuitable compiler, and without a compiler."""
 
 import os
 import shutil
@@ -17,7 +17,7 @@ def build_tools():
     need_build_tools()
 
 
-def test_install_when_the_cpp_does_not_compile_expect_failure(tmp_path):
+def test_install_fails_on_a_compile_error(tmp_path):
     sources = copy_sources(tmp_path / "sources")
     header = sources / "cpp" / "bind" / "common.hpp"
     header.write_text('#include "this does not compile"\n')  # The compiler gives up at once.
@@ -47,14 +47,14 @@ assert len(caught) == 1, caught
 """
 
 
-def test_install_when_there_is_no_compiler_expect_the_reference_engine_and_one_warning(tmp_path):
+def test_install_without_a_compiler_falls_back_to_the_reference_engine_and_warns_once(tmp_path):
     sources, site = copy_sources(tmp_path / "sources"), tmp_path / "site"
     # CMake looks for compilers in the system's folders, whatever PATH says, unless a toolchain file forbids it.
     (tmp_path / "hidden.cmake").write_text("set(CMAKE_FIND_USE_CMAKE_SYSTEM_PATH OFF)\n")
     settings = f"-Ccmake.define.CMAKE_TOOLCHAIN_FILE={tmp_path / 'hidden.cmake'}"
     tools = tmp_path / "bin"
     tools.mkdir()
-    for tool in ("cmake", "ninja"):  # nothing else: a virtual environment's folder may hold a compiler, too
+    for tool in ("cmake", "ninja"):  # Link only these, because the environment's folder may also have a compiler.
         if (Path(sys.executable).parent / tool).exists():
             (tools / tool).symlink_to(Path(sys.executable).parent / tool)
     done = pip_install(sources, site, settings, PATH=os.fspath(tools))
@@ -65,7 +65,7 @@ def test_install_when_there_is_no_compiler_expect_the_reference_engine_and_one_w
     assert used.stdout.split("\n")[0] == "reference [10.0, 31.0]"
 
 
-# Each is the real compiler with further options, which take away something that the kernels need.
+# Each mock is the real compiler with extra options that disable a feature which the kernels need.
 UNABLE_COMPILERS = {
     "no vector extensions": "'-Dvector_size(bytes)=unused'",
     "no C++17": "-std=c++14",
@@ -83,7 +83,7 @@ def mock_compiler(folder, options):
 
 
 @pytest.mark.parametrize("kind", UNABLE_COMPILERS)
-def test_install_when_the_compiler_is_unable_expect_the_reference_engine_and_a_remedy(tmp_path, kind):
+def test_install_with_an_unsuitable_compiler_falls_back_and_suggests_a_fix(tmp_path, kind):
     sources, site = copy_sources(tmp_path / "sources"), tmp_path / "site"
     compiler = mock_compiler(tmp_path, UNABLE_COMPILERS[kind])
     done = pip_install(sources, site, CXX=compiler)
@@ -96,17 +96,17 @@ def test_install_when_the_compiler_is_unable_expect_the_reference_engine_and_a_r
     assert used.stdout.split("\n")[0] == "reference [10.0, 31.0]"
 
 
-def test_install_when_the_compiler_is_unable_and_the_engine_is_required_expect_failure(tmp_path):
+def test_install_with_an_unsuitable_compiler_fails_if_the_native_engine_is_required(tmp_path):
     sources, site = copy_sources(tmp_path / "sources"), tmp_path / "site"
     compiler = mock_compiler(tmp_path, UNABLE_COMPILERS["no vector extensions"])
     done = pip_install(sources, site, "-Ccmake.define.GRADQUORUM_PYTHON=ON", CXX=compiler)
     assert done.returncode != 0, done.stdout
     assert "cannot build the kernels" in " ".join(done.stdout.split())  # CMake wraps the lines of an error.
-    assert "probe.cpp" in done.stdout  # The compiler's own words are shown.
+    assert "probe.cpp" in done.stdout  # The compiler's error output is shown.
     assert not (site / "gradquorum").exists()
 
 
-def test_install_when_the_compiler_takes_the_options_of_msvc_expect_no_extension_and_the_way_to_mingw(tmp_path):
+def test_install_with_msvc_skips_the_extension_and_suggests_mingw(tmp_path):
     clang = shutil.which("clang")
     if clang is None:
         pytest.skip("needs clang")
@@ -115,9 +115,9 @@ def test_install_when_the_compiler_takes_the_options_of_msvc_expect_no_extension
     toolchain = tmp_path / "windows.cmake"
     toolchain.write_text(
         f'set(CMAKE_SYSTEM_NAME Windows)\nset(CMAKE_CXX_COMPILER "{compiler}")\n'
-        # There is neither a linker nor a compiler of resources for Windows here.
+        # This machine has no linker or resource compiler for Windows.
         "set(CMAKE_CXX_COMPILER_FORCED TRUE)\n"
-        # CMake takes the bare word `false` for no compiler, and then configures again without end.
+        # CMake reads a bare `false` as "no compiler", and then reconfigures forever.
         f'set(CMAKE_RC_COMPILER "{shutil.which("false")}")\n'
     )
     sources, site = copy_sources(tmp_path / "sources"), tmp_path / "site"

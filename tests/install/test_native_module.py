@@ -1,4 +1,4 @@
-"""The native module as it was built: its stub, and what it leaves behind."""
+"""The built native module matches its stub, and leaks no objects."""
 
 import ast
 import subprocess
@@ -13,7 +13,7 @@ pytest.importorskip("gradquorum._native", exc_type=ImportError)
 STUB = ROOT / "src" / "gradquorum" / "_native.pyi"
 
 
-def test_stub_is_what_the_module_says(tmp_path):
+def test_stub_matches_the_native_module(tmp_path):
     pytest.importorskip("nanobind")
     fresh = tmp_path / "_native.pyi"
     command = [sys.executable, "-m", "nanobind.stubgen", "-q", "-m", "gradquorum._native", "-o"]
@@ -23,7 +23,7 @@ def test_stub_is_what_the_module_says(tmp_path):
 
 
 def _lines(stub):
-    """Return a stub's declarations, without what only Python 3.12 and later show of the buffer protocol."""
+    """Return a stub's declarations without `__buffer__`, which exists only on Python 3.12 and later."""
     module = ast.parse(stub.read_text())
     for declared in module.body:
         if isinstance(declared, ast.ClassDef):
@@ -82,7 +82,7 @@ HELD
 @pytest.mark.parametrize(
     "held", ["", "held = use()", "import builtins; builtins.held = use()"], ids=["dropped", "global", "kept"]
 )
-def test_program_when_it_has_used_everything_expect_no_leak(held):
+def test_native_module_leaks_nothing_at_exit(held):
     done = run_python(USE_EVERYTHING.replace("HELD", held))
     assert done.returncode == 0, done.stderr
     assert "nanobind" not in done.stderr

@@ -1,4 +1,4 @@
-"""The native module when C++ itself gets no memory: MemoryError, and nobody's array is lost or given up twice."""
+"""If a C++ allocation fails, the native module raises MemoryError, and neither leaks nor double-frees an array."""
 
 import os
 import shutil
@@ -23,7 +23,7 @@ void* operator new(std::size_t size) {
   return std::malloc(size);
 }
 """
-"""Fails after so many more allocations, once."""
+"""An `operator new` that fails once, after `left` successful allocations."""
 
 PROGRAM = """
 import ctypes, itertools, sys
@@ -48,7 +48,7 @@ for lend in (lambda: sparse.block(ids, values, 1.0, True, False), lambda: dense.
 
 
 @pytest.mark.slow
-def test_zero_copy_when_any_allocation_fails_expect_memory_error(tmp_path):
+def test_failed_allocation_in_zero_copy_raises_memory_error_without_a_leak(tmp_path):
     library = tmp_path / "failing.so"
     subprocess.run(["c++", "-shared", "-fPIC", "-x", "c++", "-", "-o", library], input=FAILING, text=True, check=True)
     command = [sys.executable, "-c", PROGRAM]

@@ -1,4 +1,4 @@
-"""Only system.hpp knows the operating system, so a port has one file of C++ to change."""
+"""Only system.hpp has OS-specific code, so a port needs to change only one C++ file."""
 
 import re
 
@@ -7,18 +7,18 @@ import pytest
 from tests.install.installing import ROOT
 
 SYSTEM_HEADER = ROOT / "cpp" / "include" / "gradquorum" / "system.hpp"
-# These come with the compiler or with nanobind. Those of the standard library have no dot in their names.
+# These headers come with the compiler or with nanobind. Standard library headers have no dot in their names.
 PORTABLE_HEADER = re.compile(r"\w+|cpuid\.h|immintrin\.h|sanitizer/.*|nanobind/.*|gradquorum/.*|common\.hpp")
 SYSTEM_MACRO = re.compile(r"\b_+(?:WIN|MINGW|CYGWIN|MSC_|APPLE|MACH|linux|unix|GLIBC|POSIX|\w*BSD)\w*")
 
 
 def system_names(source):
-    """Return the headers and macros of operating systems that the C++ names."""
+    """Return the OS-specific headers and macros that the C++ source uses."""
     headers = re.findall(r'^\s*#\s*include\s*[<"](.+?)[>"]', source, re.MULTILINE)
     return [name for name in headers if not PORTABLE_HEADER.fullmatch(name)] + SYSTEM_MACRO.findall(source)
 
 
-def test_core_and_bindings_name_a_system_in_one_header_only():
+def test_only_system_hpp_uses_os_specific_headers_and_macros():
     files = [*(ROOT / "cpp" / "include").rglob("*.?pp"), *(ROOT / "cpp" / "bind").rglob("*.?pp")]
     found = {file: names for file in files if (names := system_names(file.read_text(encoding="utf-8")))}
     assert list(found) == [SYSTEM_HEADER], found
@@ -35,5 +35,5 @@ def test_core_and_bindings_name_a_system_in_one_header_only():
         ("#elif __APPLE__", "__APPLE__"),
     ],
 )
-def test_system_names_when_a_line_has_one_expect_it_found(line, name):
+def test_system_names_finds_os_specific_headers_and_macros(line, name):
     assert system_names(f"#include <cstddef>\n{line}\n") == [name]

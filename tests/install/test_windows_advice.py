@@ -1,4 +1,4 @@
-"""The install and `doctor` tell a user of Windows the same way to the native engine, and it is enough."""
+"""The install and `doctor` give Windows users the same, sufficient instructions for getting the native engine."""
 
 import re
 import sys
@@ -12,11 +12,11 @@ from tests.systems import pretending
 
 
 def steps_of(advice):
-    """Return the compiler, the PATH and the settings of variables, as far as the advice names them."""
+    """Return the compiler, PATH and variable assignments that the advice mentions."""
     return re.findall(r"MinGW-w64's g\+\+|\bPATH\b|\b[A-Z_]+=[\w+]+", advice)
 
 
-def test_advice_for_windows_is_the_same_from_the_install_and_from_doctor(monkeypatch):
+def test_install_and_doctor_give_the_same_advice_on_windows(monkeypatch):
     cmake = (ROOT / "CMakeLists.txt").read_text(encoding="utf-8")
     (remedy,) = re.findall(r'if\(WIN32\)\s+set\(remedy "(.+)"\)', cmake)
     monkeypatch.setattr(support, "sys", pretending.named("win32"))

@@ -1,4 +1,4 @@
-"""Running a program with and without the command."""
+"""Helpers that run a program with and without `gradquorum run`."""
 
 import os
 import subprocess
@@ -11,7 +11,7 @@ RUN = [sys.executable, "-m", "gradquorum", "run"]
 
 
 def finish(*command, variables=(), **options):
-    """Run a command to its end. A variable that is None is left out of its environment."""
+    """Run a command to completion. Variables set to None are removed from its environment."""
     environment = {name: str(value) for name, value in (os.environ | dict(variables)).items() if value is not None}
     return subprocess.run(command, capture_output=True, text=True, timeout=4 * TIMEOUT, env=environment, **options)
 

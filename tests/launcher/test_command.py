@@ -47,7 +47,7 @@ def test_help_lists_the_command_and_its_options():
     assert "--no-defer" in finish(*RUN, "--help").stdout
 
 
-def test_command_needs_neither_the_extra_nor_numpy():
+def test_command_imports_no_cli_extra_numpy_or_torch():
     for name in ("click", "rich", "numpy", "torch"):
         Path(f"{name}.py").write_text("raise SystemExit('imported')")
     assert outcome(finish(*RUN, "--quiet", "-c", "print(1)")) == (0, "1\n", "")
@@ -56,28 +56,28 @@ def test_command_needs_neither_the_extra_nor_numpy():
 @pytest.mark.parametrize(
     "python", [[], pytest.param(["env", *PYTHON], marks=pytest.mark.posix)], ids=["become", "wait"]
 )
-def test_program_that_only_looks_for_pytorch_is_told_so_once(python):
+def test_program_that_never_imports_pytorch_gets_one_notice(python):
     Path("torch.py").touch()
     code = WITH_CHILD.replace("import torch", 'import importlib.util; importlib.util.find_spec("torch")')
     assert_says_once(finish(*RUN, *python, "-c", code), "never imported PyTorch")
 
 
 @pytest.mark.parametrize("options", ["-I", "-uE", "-W ignore -S", "-Xutf8 -BI"])
-def test_python_that_ignores_the_environment_is_told_so(options):
+def test_python_flags_that_ignore_the_environment_get_a_notice(options):
     assert_says_once(finish(*RUN, *PYTHON, *options.split(), "-c", ""), "-I, -E and -S")
 
 
 @pytest.mark.parametrize("option", ["-V", "--help", "-W", "-Bc", "-Z"])
-def test_python_that_runs_no_program_leaves_no_notes(option):
+def test_python_without_a_program_is_unchanged_and_leaves_no_temporary_files(option):
     assert outcome(finish(*RUN, "--quiet", *PYTHON, option)) == outcome(finish(*PYTHON, option))
     assert not os.listdir("temporary")
 
 
-def test_traceback_stays_the_last_word():
+def test_nothing_is_printed_after_a_traceback():
     assert outcome(finish(*RUN, "-c", "1 / 0")) == outcome(finish(*PYTHON, "-c", "1 / 0"))
 
 
-def test_python_that_lacks_us_runs_and_is_named():
+def test_python_without_gradquorum_runs_and_is_named_in_a_notice():
     venv.create("other", symlinks=os.name != "nt")
     python = shutil.which("python", path=Path("other", "Scripts" if os.name == "nt" else "bin").absolute())
     Path("torch.py").touch()
@@ -85,7 +85,7 @@ def test_python_that_lacks_us_runs_and_is_named():
     assert_says_once(done, f"another Python, {python};")
 
 
-def test_failure_to_switch_on_is_one_warning_and_the_program_runs():
+def test_failure_to_enable_warns_once_and_the_program_still_runs():
     Path("torch.py").write_text("print('ran')")
     done = finish(*RUN, "-c", WITH_CHILD, variables={"PYTHONWARNINGS": "error"})
     assert_says_once(done, "warning: the program runs without gradquorum (")
@@ -102,7 +102,7 @@ def test_failure_to_switch_on_is_one_warning_and_the_program_runs():
         (None, {}, None),
     ],
 )
-def test_huge_pages_are_asked_for_unless_the_user_has_chosen(setting, users, expected, monkeypatch):
+def test_huge_pages_are_enabled_unless_the_user_set_the_variable(setting, users, expected, monkeypatch):
     if setting:
         Path("enabled").write_text(setting)
     monkeypatch.setattr("gradquorum.core.system.huge_pages._SETTING", "enabled")

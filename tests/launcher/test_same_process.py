@@ -1,4 +1,4 @@
-"""A program sees the same process under the command as without it, and ends in the same way."""
+"""A program sees the same process state with and without `gradquorum run`, and exits in the same way."""
 
 import json
 import os
@@ -18,7 +18,7 @@ both_ways = pytest.mark.parametrize("python", [PYTHON, ["env", *PYTHON]], ids=["
 OUR_VARIABLES = {"PYTHONPATH", "THP_MEM_ALLOC_ENABLE", "GRADQUORUM_RUN", "GRADQUORUM_RUN_NOTES", "GRADQUORUM_RUN_PID"}
 OUR_MODULES = {"_gradquorum_startup", "__future__", "atexit"}
 ARGUMENTS = ["--quiet", "--help", "--", "-m", "", "two words", "*"]
-LEAVE_GROUP = "import os, sys; os.setpgid(0, 0); os.execv(sys.argv[1], sys.argv[1:])"  # GNU timeout does so.
+LEAVE_GROUP = "import os, sys; os.setpgid(0, 0); os.execv(sys.argv[1], sys.argv[1:])"  # GNU timeout does this.
 
 
 @pytest.fixture(autouse=True)
@@ -38,7 +38,7 @@ def portrait(*command, **options):
 
 
 @pytest.mark.parametrize("words", ["train.py", "train", "package/train.py", "package", "-m package.train"])
-def test_script_sees_the_same(words):
+def test_script_sees_the_same_process_state(words):
     assert portrait(*RUN, "--quiet", *words.split()) == portrait(*PYTHON, *words.split())
 
 
@@ -52,13 +52,13 @@ def test_script_sees_the_same(words):
         "--check-hash-based-pycs never -- train.py",
     ],
 )
-def test_python_with_options_sees_the_same(words):
+def test_python_with_options_sees_the_same_process_state(words):
     assert portrait(*RUN, "--quiet", *PYTHON, *words.split()) == portrait(*PYTHON, *words.split())
 
 
 @pytest.mark.posix
 @pytest.mark.parametrize("option", ["", " -u"])
-def test_installed_script_sees_the_same(option):
+def test_installed_script_sees_the_same_process_state(option):
     Path("train").write_text(f"#!{sys.executable}{option}\n{Path('train').read_text()}")
     Path("train").chmod(0o755)
     variables = {"PATH": Path.cwd()}
@@ -66,7 +66,7 @@ def test_installed_script_sees_the_same(option):
 
 
 @pytest.mark.posix
-def test_script_below_another_command_sees_only_another_parent():
+def test_script_under_a_wrapper_command_differs_only_in_its_parent():
     with open(os.devnull) as file:
         command, options = ["nohup", *PYTHON, "train.py"], {"pass_fds": [file.fileno()]}
         ours, plain = portrait("nohup", *RUN, "--quiet", "env", *command[1:], **options), portrait(*command, **options)
@@ -86,7 +86,7 @@ def test_users_own_sitecustomize_runs_as_before(ending):
     variables = {"PYTHONPATH": Path("package").absolute()}
     ours = portrait(*RUN, "--quiet", "train.py", variables=variables)
     plain = portrait(*PYTHON, "train.py", variables=variables)
-    assert ours.pop("errors") == 2 * plain.pop("errors")  # The command is a Python, too.
+    assert ours.pop("errors") == 2 * plain.pop("errors")  # The launcher's own Python also runs it.
     assert ours == plain
     assert 1234 in ours["python"]
 
@@ -121,7 +121,7 @@ def test_signal_to_the_command_reaches_the_program(python, name):
         f"import signal; signal.alarm({TIMEOUT:.0f}); signal.pthread_sigmask(signal.SIG_BLOCK, [{number}])\n"
         f"print(flush=True); exit(signal.sigwait([{number}]))"
     )
-    # A shell lets its background jobs ignore SIGINT.
+    # A shell starts background jobs with SIGINT ignored.
     default = f"import os, signal, sys; signal.signal({number}, signal.SIG_DFL); os.execv(sys.argv[1], sys.argv[1:])"
     command = [*PYTHON, "-c", default, *RUN, *python, "train.py"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True) as process:
@@ -130,7 +130,7 @@ def test_signal_to_the_command_reaches_the_program(python, name):
         assert process.wait(TIMEOUT) == number
 
 
-def test_program_succeeds_although_nobody_reads_our_last_line():
+def test_program_succeeds_although_stderr_is_a_broken_pipe():
     with subprocess.Popen([*RUN, "-c", "input()"], stdin=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         process.stderr.close()
         process.stdin.write(b"\n")
@@ -164,7 +164,7 @@ def test_sigint_in_a_terminal_arrives_once(python, senders):
         user.readline()
         for sender in senders.split():
             if python == ["env", *PYTHON] and sender != "process":
-                process.send_signal(signal.SIGSTOP)  # Else the kernel might merge a second SIGINT with the first.
+                process.send_signal(signal.SIGSTOP)  # Otherwise the kernel might merge two SIGINTs.
             send[sender]()
             assert b"SIGINT" in user.readline()
             process.send_signal(signal.SIGCONT)

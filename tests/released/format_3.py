@@ -1,4 +1,4 @@
-"""What is in `formats/3/folder`: split tensors, a tied weight, a wrapper's state, and each kind of value."""
+"""The contents of `formats/3/folder`: split tensors, a tied weight, a wrapper's state, and each kind of value."""
 
 import math
 from collections import Counter, defaultdict, deque
@@ -17,7 +17,7 @@ ARRAYS = {"array": np.arange(3), "small": torch.ones(2, dtype=torch.bfloat16), "
 
 
 class Counting(torch.optim.Optimizer):
-    """A wrapper with a state of its own."""
+    """An optimizer wrapper with its own state."""
 
     def __init__(self, optimizer, count):
         self.optimizer, self.param_groups, self.count = optimizer, optimizer.param_groups, count
@@ -31,7 +31,7 @@ class Counting(torch.optim.Optimizer):
 
 
 def make(number):
-    """Return a model and its optimizer, all of whose values follow from a number."""
+    """Return a model and its optimizer, with all values derived from `number`."""
     model = torch.nn.Sequential(torch.nn.Embedding(4, 2), torch.nn.Linear(2, 4, bias=False))
     model[1].weight = torch.nn.init.constant_(model[0].weight, number)
     model.register_buffer("large", (torch.arange(1 << 18, dtype=torch.int32) >> 12) * number)

@@ -1,4 +1,4 @@
-"""PyTorch models with keyed, fused and sparsified tables, saved in the middle of their training."""
+"""PyTorch models with keyed, fused and sparsified tables, saved in the middle of training."""
 
 import torch
 
@@ -9,7 +9,7 @@ IDS = torch.tensor([0, -1, 2**63 - 1, -(2**63), 5, 2**40, 17])
 
 
 def make(optimizer_name):
-    if optimizer_name == "Adam":  # It takes no keyed table.
+    if optimizer_name == "Adam":  # Adam does not support keyed tables.
         model = gqt.sparsify(torch.nn.Embedding.from_pretrained(torch.full((8192, 4), 0.5), freeze=False))
         return model, gqt.optim.Adam(model.parameters(), lr=0.1)
     keyed = gqt.KeyedEmbedding(3, seed=1, admit_after=2, evict_after=4)

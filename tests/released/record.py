@@ -1,4 +1,4 @@
-"""Record what this version promises to later ones, in a new folder beside this file.
+"""Record this version's API and stored data, which later versions must support, in a new folder beside this file.
 
 Run it once for each release, with all frameworks installed: ``python -m tests.released.record``. A folder that has been
 recorded is never changed.
@@ -15,7 +15,7 @@ import gradquorum as gq
 from tests.released import samples, surface
 
 ADDRESS = "/ADDRESS"
-"""Stands for the address of a server in pickled handles."""
+"""The placeholder for a server's address in pickled handles."""
 
 
 def dump(thing):
@@ -23,7 +23,7 @@ def dump(thing):
 
 
 def import_paths(pickles):
-    """Return where each public class and function is defined, and every name of ours that the pickles refer to."""
+    """Return the import path of each public class and function, and of every gradquorum name in the pickles."""
     things = [thing for module in surface.MODULES for thing in surface.public_objects(module).values()]
     pickles = [*pickles, *(dump(thing) for thing in things if inspect.isclass(thing) or inspect.isfunction(thing))]
     operations = [operation for text in pickles for operation in pickletools.genops(text.encode("latin-1"))]
@@ -76,7 +76,7 @@ def _one_entry_a_line(content):
 
 
 if __name__ == "__main__":
-    from tests.released import models  # needs PyTorch, which the tests that import this file may lack
+    from tests.released import models  # This needs PyTorch, which tests that import this file may lack.
 
     record(Path(__file__).parent / gq.__version__)
     models.record(Path(__file__).parent / gq.__version__ / "models")

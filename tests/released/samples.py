@@ -1,4 +1,4 @@
-"""The rounds and objects that a release saves and pickles, and what is compared after a later one has loaded them."""
+"""The accumulators and objects that a release saves, and the values to compare after a later release loads them."""
 
 import numpy as np
 
@@ -33,7 +33,7 @@ def offer(acc, number, **options):
 
 
 def fill(acc):
-    """Leave a round at step 4 with gradients that are on time and late."""
+    """Set an accumulator to step 4, and apply both current and late gradients."""
     acc.set_global_step(4)
     acc.publish(3)
     for number, (worker, local_step) in enumerate([("wé", 4), (2, 3), (2, 4), ("2", 1)]):
@@ -41,7 +41,7 @@ def fill(acc):
 
 
 def drain(acc):
-    """Return what a filled round says and delivers, as plain data."""
+    """Return a filled accumulator's counters and the results of all its takes, as plain data."""
     seen = [acc.global_step, acc.published_step, acc.num_accumulated(), acc.num_deferred, acc.last_sequence(2)]
     seen.append(repr(offer(acc, 0, local_step=None, worker=2, sequence=11)))
     while acc.num_accumulated():
@@ -56,7 +56,7 @@ def objects():
         receipt = offer(group, 1, worker="w", sequence=0)
         gradients = group.take(1)
         report = group.arrivals()
-    quorums = tuple(figures._make([1] * len(figures)) for figures in report.quorums)  # without this run's times
+    quorums = tuple(figures._make([1] * len(figures)) for figures in report.quorums)  # Timings vary between runs.
     assert quorums
     with gq.AccumulatorGroup({"emb": gq.SparseSpec("float32", (9, 2))}) as group:
         params = gq.Parameters(group, gq.optim.SGD(0.5))

@@ -1,4 +1,4 @@
-"""The public surface as plain data: names with their signatures, and the flags of the command."""
+"""The public API as plain data: names with their signatures, and the command-line flags."""
 
 import enum
 import importlib
@@ -32,7 +32,7 @@ def public_objects(module_name):
 
 
 def _is_pytorchs(thing):
-    """`gradquorum.torch.optim` passes PyTorch's names on, which are not ours to promise."""
+    """Return whether this is a module, or a name that `gradquorum.torch.optim` only re-exports from PyTorch."""
     return inspect.ismodule(thing) or (getattr(thing, "__module__", None) or "").startswith("torch.")
 
 
@@ -58,7 +58,7 @@ def _describe(thing):
         return {"kind": kind}
     try:
         parameters = inspect.signature(thing).parameters.values()
-    except ValueError:  # an error or an array that is constructed like its built-in base
+    except ValueError:  # Some errors and arrays inherit their constructor from a built-in class.
         return {"kind": kind}
     described = {"kind": kind, "positional": [], "keyword": []}
     for one in parameters:
@@ -68,7 +68,7 @@ def _describe(thing):
 
 
 def still_works(old, new):
-    """Return whether every call that fitted the old description fits the new one, with the same defaults."""
+    """Return whether the new signature accepts every call that the old signature did, with the same defaults."""
     if new is None or new["kind"] != old["kind"]:
         return False
     if "positional" not in old:
@@ -84,7 +84,7 @@ def still_works(old, new):
 
 
 def _without_variadic_names(described):
-    """No call can name `*arguments` or `**options`."""
+    """Drop the names of `*arguments` and `**options`, because callers cannot refer to them."""
     return {key: [re.sub(r"^(\*+)\w+", r"\1", text) for text in described[key]] for key in ("positional", "keyword")}
 
 

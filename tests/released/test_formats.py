@@ -1,8 +1,8 @@
-"""Stored data of each format keeps opening, whole. The files in `formats` are never changed.
+"""Stored data of every format still loads completely. The files in `formats` are never changed.
 
-They hold the rounds of `samples.fill`: as `save` wrote them, as a server with ``checkpoint_every=0`` left them when it
-was cut off, and as Ray keeps them. The other files of format 1 are in the record of release 0.1.0. Format 3 is
-that of `save_checkpoint`, and `format_3.py` says what its folder holds.
+They hold the accumulators of `samples.fill` in three forms: written by `save`, left by an interrupted server with
+``checkpoint_every=0``, and saved on Ray. The other files of format 1 are in the record of release 0.1.0.
+`save_checkpoint` writes format 3, and `format_3.py` describes the contents of that folder.
 """
 
 import json
@@ -32,14 +32,14 @@ ON_RAY = ["sparse", "deferring-group"]
 
 
 @pytest.mark.parametrize("name", EXPECTED)
-def test_file_of_format_2_delivers_bitwise_identical_results(name, engine):
+def test_format_2_file_gives_bitwise_identical_results(name, engine):
     with samples.make(name, engine=engine) as acc:
         acc.load(FILES[2] / f"{name}.safetensors")
         assert samples.drain(acc) == EXPECTED[name]
 
 
 @pytest.mark.linux
-def test_folder_with_journals_delivers_bitwise_identical_results(tmp_path):
+def test_folder_with_journals_gives_bitwise_identical_results(tmp_path):
     folder = shutil.copytree(FORMATS / "2" / "server", tmp_path / "rounds")
     assert all((folder / f"{name}.journal").stat().st_size for name in EXPECTED)
     with gq.Server(checkpoint=folder) as server:
@@ -49,38 +49,38 @@ def test_folder_with_journals_delivers_bitwise_identical_results(tmp_path):
 
 
 @pytest.mark.parametrize("name", EXPECTED)
-def test_spec_without_keyed_members_is_stored_as_before_there_were_any(name):
+def test_spec_without_keyed_members_is_encoded_as_in_the_stored_files(name):
     with samples.make(name) as acc:
         saved, sent = (msgspec.json.encode(convert(acc._spec)) for convert in (to_saved, to_spec))
     assert saved in (FILES[2] / f"{name}.safetensors").read_bytes()
     assert msgspec.json.encode(sent.decode()) in (FORMATS / "2" / "server" / f"{name}.safetensors").read_bytes()
 
 
-def keyed_round(group):
-    """Check the round of the files in `keyed`: ones for the ids -1 and -2**63, then twos for 2**63 - 1 and -1."""
+def check_keyed_group(group):
+    """Check the gradients stored in `keyed`: ones for the ids -1 and -2**63, then twos for 2**63 - 1 and -1."""
     ids, values, _ = group.take(2, timeout=0)["emb"]
     assert (ids.tolist(), values.tolist()) == ([-(2**63), -1, 2**63 - 1], [[1], [3], [2]])
 
 
-def test_file_of_a_keyed_round_loads(engine):
+def test_file_of_a_keyed_group_loads(engine):
     with gq.AccumulatorGroup({"emb": gq.SparseSpec("float32", (None, 1), "SUM", keyed=True)}, engine=engine) as group:
         group.load(FORMATS / "2" / "keyed" / "round.safetensors")
-        keyed_round(group)
+        check_keyed_group(group)
 
 
 @pytest.mark.linux
-def test_journal_of_a_keyed_round_is_replayed(tmp_path):
+def test_journal_of_a_keyed_group_is_replayed(tmp_path):
     folder = shutil.copytree(FORMATS / "2" / "keyed" / "server", tmp_path / "rounds")
     assert (folder / "hashes.journal").stat().st_size
     with gq.Server(checkpoint=folder) as server, gq.attach("hashes", server) as group:
-        keyed_round(group)
+        check_keyed_group(group)
         assert group.apply({"emb": ([-5], [[1.0]])}, group.global_step)
 
 
 @pytest.mark.posix
 @pytest.mark.parametrize("version", FILES)
 @pytest.mark.parametrize("name", ON_RAY)
-def test_file_of_ray_has_its_round_and_its_delivered_takes(tmp_path, version, name):
+def test_ray_checkpoint_has_the_state_and_the_delivered_takes(tmp_path, version, name):
     file = CheckpointFile(str(shutil.copytree(FORMATS / str(version) / "ray", tmp_path / "rounds")), name)
     state, delivered = file.load(0)
     file.remove()
@@ -92,7 +92,7 @@ def test_file_of_ray_has_its_round_and_its_delivered_takes(tmp_path, version, na
 
 @pytest.mark.ray
 @pytest.mark.parametrize("version", FILES)
-def test_ray_continues_from_a_file(ray_cluster, tmp_path, version):
+def test_ray_resumes_from_a_stored_checkpoint(ray_cluster, tmp_path, version):
     name = ON_RAY[version - 1]
     folder = shutil.copytree(FORMATS / str(version) / "ray", tmp_path / "rounds")
     acc = samples.make(name, shared_name=name, target=Target(1, durability="checkpoint", folder=folder))
@@ -111,7 +111,7 @@ def test_ray_rejects_a_damaged_file_and_keeps_it(ray_cluster, tmp_path):
 
 
 @pytest.mark.parametrize("stride", [23, pytest.param(1, marks=pytest.mark.slow)])
-def test_any_flipped_bit_of_a_saved_round_is_rejected_as_damage(tmp_path, stride):
+def test_any_flipped_bit_in_a_checkpoint_is_rejected_as_damage(tmp_path, stride):
     whole, path = (FILES[2] / "dense.safetensors").read_bytes(), tmp_path / "round"
     with samples.make("dense") as acc, unchanged(acc):
         for bit in range(0, 8 * len(whole), stride):
@@ -121,7 +121,7 @@ def test_any_flipped_bit_of_a_saved_round_is_rejected_as_damage(tmp_path, stride
             path.unlink()
 
 
-def test_file_that_has_lost_its_checksum_does_not_pass_for_format_1(tmp_path):
+def test_file_with_a_missing_checksum_is_not_mistaken_for_format_1(tmp_path):
     whole = (FILES[2] / "dense.safetensors").read_bytes()
     start = whole.index(b'"crc32"')
     (tmp_path / "round").write_bytes(whole[:start] + b" " * 19 + whole[start + 19 :])
@@ -130,7 +130,7 @@ def test_file_that_has_lost_its_checksum_does_not_pass_for_format_1(tmp_path):
 
 
 @pytest.mark.frameworks
-def test_folder_of_format_3_has_each_kind_of_value(tmp_path):
+def test_format_3_folder_restores_each_kind_of_value(tmp_path):
     torch, saved = pytest.importorskip("torch"), pytest.importorskip("tests.released.format_3")
     (model, optimizer), (expected, _) = saved.make(1), saved.make(2)
     extra = gq.torch.load_checkpoint(shutil.copytree(FORMATS / "3" / "folder", tmp_path / "copy"), model, optimizer)
@@ -141,7 +141,7 @@ def test_folder_of_format_3_has_each_kind_of_value(tmp_path):
 
 
 def add_option(monkeypatch, value):
-    """Let all rounds have an option whose default is 5, and print their specs in another way."""
+    """Simulate a later release, which has a new option with the default 5 and prints specs differently."""
     as_dict = Options._asdict
     monkeypatch.setattr(Options, "_fields", (*Options._fields, "new"))
     monkeypatch.setattr(Options, "new", value, raising=False)
@@ -153,7 +153,7 @@ def add_option(monkeypatch, value):
 
 @pytest.mark.parametrize("version", FILES)
 @pytest.mark.parametrize("name", EXPECTED)
-def test_option_that_is_added_later_rejects_no_file(monkeypatch, version, name):
+def test_old_files_load_if_a_new_option_has_its_default(monkeypatch, version, name):
     with samples.make(name) as acc:
         add_option(monkeypatch, 5)
         acc.load(FILES[version] / f"{name}.safetensors")
@@ -161,7 +161,7 @@ def test_option_that_is_added_later_rejects_no_file(monkeypatch, version, name):
 
 
 @pytest.mark.parametrize("version", FILES)
-def test_option_that_is_added_later_counts_where_it_is_used(monkeypatch, version):
+def test_old_files_are_rejected_if_a_new_option_is_not_at_its_default(monkeypatch, version):
     with samples.make("dense") as acc:
         add_option(monkeypatch, 6)
         with pytest.raises(gq.InvalidArgumentError, match=r"the state of .*new=6\), got the state of .*'strict'\)"):
@@ -189,7 +189,7 @@ TEXT_OF_FORMAT_1 = (
 
 @pytest.mark.parametrize("version", FILES)
 @pytest.mark.parametrize("saved", POLICIES)
-def test_state_loads_into_a_round_of_its_own_policy_only(version, saved):
+def test_state_loads_only_with_the_same_staleness_policy(version, saved):
     def make(policy):
         members = {"a: 'b'": gq.SparseSpec("float32", (None,)), "c": gq.DenseSpec("float32", ())}
         return gq.AccumulatorGroup(members, staleness=policy, on_full="block", max_bytes=99999, on_nonfinite="skip")

@@ -1,4 +1,4 @@
-"""Programs written against a release keep working, and what it stored opens, whole. `record.py` makes the folders."""
+"""Programs written against a release keep working, and its stored data loads. `record.py` creates the folders."""
 
 import importlib
 import json
@@ -44,7 +44,7 @@ def test_every_release_in_the_changelog_is_recorded():
     assert {folder.name for folder in RELEASES} == set(re.findall(r"^## \[([\d.]+)\]", changelog, re.MULTILINE))
 
 
-def test_every_name_takes_the_calls_that_it_took(release, module):
+def test_public_signatures_are_backward_compatible(release, module):
     now = surface.names(module)
     recorded = read(release, "names").get(module, {})
     assert {name: now.get(name) for name, old in recorded.items() if not surface.still_works(old, now.get(name))} == {}
@@ -65,17 +65,17 @@ def test_comparison_allows_only_optional_additions(positional, keyword, works):
     assert surface.still_works(old, {"kind": "function", "positional": positional, "keyword": keyword}) is works
 
 
-def test_every_flag_is_as_it_was_and_no_new_one_is_required(release):
+def test_flags_are_unchanged_and_new_flags_are_optional(release):
     now, recorded = surface.flags(), read(release, "flags")
     assert {flag: now.get(flag) for flag in recorded} == recorded
     assert [flag for flag, entry in now.items() if entry["required"] and flag not in recorded] == []
 
 
-def test_import_paths_lead_to_the_public_objects(release, module):
+def test_old_import_paths_resolve_to_the_public_objects(release, module):
     public = surface.public_objects(module)
     for path in read(release, "paths"):
         where, name = path.split()
-        if surface.MODULES.get(".".join(where.split(".")[:2])) == surface.MODULES[module]:  # needs the same framework
+        if surface.MODULES.get(".".join(where.split(".")[:2])) == surface.MODULES[module]:  # They share a framework.
             found = getattr(importlib.import_module(where), name)
             assert found is public.get(name, found), path
 
@@ -86,14 +86,14 @@ def test_pickled_values_load(release):
 
 
 @pytest.mark.parametrize("name", samples.ROUNDS)
-def test_saved_round_delivers_bitwise_identical_results(release, name, engine):
+def test_saved_accumulator_gives_bitwise_identical_results(release, name, engine):
     with samples.make(name, engine=engine) as acc:
         acc.load(release / "files" / f"{name}.safetensors")
         assert samples.drain(acc) == read(release, "rounds")[name]
 
 
 @pytest.mark.linux
-def test_folder_of_a_server_opens_and_pickled_handles_attach_to_it(release, tmp_path):
+def test_server_folder_opens_and_pickled_handles_attach_to_it(release, tmp_path):
     with gq.Server(checkpoint=shutil.copytree(release / "server", tmp_path / "rounds")) as server:
         for name, text in read(release, "handles").items():
             with load(text.replace(ADDRESS, server.address)) as acc:
@@ -114,7 +114,7 @@ def for_each_saved(*patterns):
 
 @pytest.mark.frameworks
 @for_each_saved("*-pickle.pt", "*-states.pt", "*-folder")
-def test_saved_model_trains_on_as_it_did(file, tmp_path):
+def test_saved_model_resumes_training_with_the_recorded_results(file, tmp_path):
     torch, models = pytest.importorskip("torch"), pytest.importorskip("tests.released.models")
     name, form = file.stem.split("-")
     model, optimizer = models.make(name)
@@ -134,7 +134,7 @@ def test_saved_model_trains_on_as_it_did(file, tmp_path):
 
 @pytest.mark.frameworks
 @for_each_saved("frozen.pt")
-def test_frozen_model_predicts_what_it_did(file):
+def test_frozen_model_gives_the_recorded_predictions(file):
     torch, models = pytest.importorskip("torch"), pytest.importorskip("tests.released.models")
     frozen, predicted = torch.load(file, weights_only=False)
     torch.testing.assert_close(models.predict(frozen, models.IDS[:, None]), predicted)

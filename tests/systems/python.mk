@@ -38,10 +38,10 @@ NOT_EMULATED := contract/test_fork.py targets/process/test_forks.py \
 # QEMU ignores the madvise call that frees shared pages, drops the errors of posix_spawn, and changes a child's signals.
 NOT_EMULATED += targets/process/test_memory.py::test_reclaim_removes_a_block_and_frees_its_pages \
                 launcher/test_command.py::test_bad_input_gets_one_line_and_a_failing_status[./train.sh \
-                launcher/test_same_process.py::test_script_below_another_command_sees_only_another_parent
+                launcher/test_same_process.py::test_script_under_a_wrapper_command_differs_only_in_its_parent
 # These tests need a Python that is a binary, not a wrapper script.
-NOT_EMULATED += launcher/test_command.py::test_python_that_lacks_us_runs_and_is_named \
-                launcher/test_same_process.py::test_installed_script_sees_the_same
+NOT_EMULATED += launcher/test_command.py::test_python_without_gradquorum_runs_and_is_named_in_a_notice \
+                launcher/test_same_process.py::test_installed_script_sees_the_same_process_state
 
 # Emulation is about ten times slower, so only the quick tier runs.
 test-arm-python: $(ARM)/.installed

@@ -1,4 +1,4 @@
-"""Saving while others use the same files. Windows refuses more than Unix does; on Linux a stand-in refuses as much."""
+"""Saving files that are in use. Windows denies more operations than Unix, so on Linux a mock denies them too."""
 
 import os
 import subprocess
@@ -22,7 +22,7 @@ def acc():
 
 @pytest.fixture
 def held(acc, tmp_path, monkeypatch):
-    """A checkpoint that is open, so that it cannot be replaced. `refused` is set once somebody has tried."""
+    """Return an open checkpoint file, which cannot be replaced. Its event `refused` is set at the first attempt."""
     acc.save(tmp_path / "round")
     accept(acc, [3], [1.0])
     replace = os.replace
@@ -43,7 +43,7 @@ def held(acc, tmp_path, monkeypatch):
         yield file
 
 
-def test_a_save_waits_until_a_reader_has_closed_the_file(acc, held, run_thread):
+def test_save_waits_until_a_reader_closes_the_file(acc, held, run_thread):
     saving = run_thread(acc.save, held.name)
     wait_until(held.refused.is_set)
     held.close()
@@ -53,7 +53,7 @@ def test_a_save_waits_until_a_reader_has_closed_the_file(acc, held, run_thread):
     assert_rows(acc.take_grad(1, timeout=0), [3], [1.0])
 
 
-def test_a_save_over_a_file_that_stays_open_says_why_it_fails_and_keeps_the_old_one(acc, held, tmp_path, monkeypatch):
+def test_save_over_an_open_file_raises_and_keeps_the_old_file(acc, held, tmp_path, monkeypatch):
     monkeypatch.setattr(files, "_PATIENCE_SECONDS", 0.05)
     before = held.read()
     with pytest.raises(PermissionError, match=r"another program has it open.*round"):
@@ -62,7 +62,7 @@ def test_a_save_over_a_file_that_stays_open_says_why_it_fails_and_keeps_the_old_
     assert acc.num_accumulated() == 1
 
 
-def test_threads_save_and_load_one_file_at_once(acc, tmp_path, run_thread):
+def test_threads_save_and_load_one_file_concurrently(acc, tmp_path, run_thread):
     accept(acc, [3], [1.0])
     acc.save(tmp_path / "round")
 
@@ -79,7 +79,7 @@ def test_threads_save_and_load_one_file_at_once(acc, tmp_path, run_thread):
 
 @pytest.mark.parametrize("first_is_shared", [False, True])
 @pytest.mark.parametrize("second_is_shared", [False, True])
-def test_only_shared_locks_on_a_folder_go_together(first_is_shared, second_is_shared, tmp_path):
+def test_only_shared_folder_locks_can_be_held_together(first_is_shared, second_is_shared, tmp_path):
     (tmp_path / "other").mkdir()
     with folder_lock(str(tmp_path), shared=first_is_shared) as has_first:
         with folder_lock(str(tmp_path / "other" / ".."), shared=second_is_shared) as has_second:
@@ -92,7 +92,7 @@ def test_only_shared_locks_on_a_folder_go_together(first_is_shared, second_is_sh
 
 
 @pytest.mark.slow
-def test_the_lock_on_a_folder_ends_with_its_process(tmp_path):
+def test_folder_lock_is_released_when_its_process_dies(tmp_path):
     def is_free():
         with folder_lock(str(tmp_path), shared=True) as has_it:
             return has_it
@@ -112,7 +112,7 @@ def test_the_lock_on_a_folder_ends_with_its_process(tmp_path):
 
 
 @pytest.mark.posix
-def test_a_save_empties_the_cache_of_the_drive_where_fsync_does_not(acc, tmp_path, monkeypatch):
+def test_save_uses_f_fullfsync_where_available(acc, tmp_path, monkeypatch):
     sizes = []
     monkeypatch.setattr("fcntl.F_FULLFSYNC", 51, raising=False)
     monkeypatch.setattr("fcntl.fcntl", lambda file, order: sizes.append((order, os.fstat(file.fileno()).st_size)))

@@ -21,7 +21,7 @@ FOLDER = "förlag 学习"
 
 
 def modules_below(package):
-    """Yield the names of a package's modules, but for the adapters and what runs when it is imported."""
+    """Yield the names of a package's modules, except for the adapters and `__main__`."""
     for module in pkgutil.iter_modules(importlib.import_module(package).__path__, f"{package}."):
         if module.name not in ADAPTERS and not module.name.endswith("__main__"):
             yield module.name
@@ -31,7 +31,7 @@ def modules_below(package):
 
 @pytest.fixture(params=["darwin", "win32"] if support.is_linux() else [support.sys.platform])
 def other_system(request, monkeypatch, tmp_path):
-    """This system, or on Linux each of the others in name. Nothing may be left in the working directory."""
+    """Yield this system's name, or on Linux simulate each other system. The working directory must stay empty."""
     monkeypatch.setattr(support, "sys", pretending.named(request.param))
     monkeypatch.chdir(tmp_path)
     yield request.param
@@ -40,7 +40,7 @@ def other_system(request, monkeypatch, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("package", ["gradquorum", pytest.param("gradquorum.torch", marks=pytest.mark.frameworks)])
-def test_every_module_and_public_name_imports_without_the_names_of_unix(package):
+def test_every_module_and_public_name_imports_without_unix_apis(package):
     names = [name for name in modules_below(package) if not name.startswith("gradquorum.targets.ray.")]
     code = (
         "import importlib, tests.systems.pretending as pretending\n"
@@ -80,9 +80,9 @@ def check_refused(system, call):
 
 
 @pytest.mark.parametrize("part", REFUSED)
-def test_a_part_of_linux_says_so_and_changes_nothing(part, other_system):
+def test_linux_only_feature_raises_and_changes_nothing(part, other_system):
     check_refused(other_system, REFUSED[part])
-    assert gq.SparseConditionalAccumulator("float32").num_accumulated() == 0  # The default target is as it was.
+    assert gq.SparseConditionalAccumulator("float32").num_accumulated() == 0  # The default target is unchanged.
 
 
 def test_ray_is_rejected_on_windows_before_it_is_imported(other_system, monkeypatch):
@@ -96,7 +96,7 @@ def test_ray_is_rejected_on_windows_before_it_is_imported(other_system, monkeypa
 
 
 @pytest.mark.frameworks
-def test_pytorchs_parts_of_linux_say_so_and_leave_the_model_alone(other_system):
+def test_linux_only_pytorch_features_raise_and_leave_the_model_unchanged(other_system):
     torch = pytest.importorskip("torch")
     model = torch.nn.Embedding(5, 2)
     address = model.weight.data_ptr()
@@ -110,7 +110,7 @@ def test_pytorchs_parts_of_linux_say_so_and_leave_the_model_alone(other_system):
     "words",
     ["serve --address run/socket", "top --address run/socket", "demo --processes 2", "bench --processes 2"],
 )
-def test_a_command_of_linux_says_so_in_one_line(words, other_system, capsys):
+def test_linux_only_command_fails_in_one_line(words, other_system, capsys):
     assert main(words.split()) == 1
     output, errors = capsys.readouterr()
     assert (output, errors.count("\n")) == ("", 1)
@@ -126,7 +126,7 @@ def test_doctor_says_how_to_get_the_native_engine(system, words, monkeypatch):
     assert words in doctor._check_engine()
 
 
-def test_doctor_does_not_count_a_part_of_linux_as_a_fault(other_system, monkeypatch, capsys):
+def test_doctor_does_not_report_linux_only_features_as_failures(other_system, monkeypatch, capsys):
     monkeypatch.setattr("gradquorum.cli.doctor._EXTRAS", {})
     assert main(["doctor"]) == 0
     assert "processes   no      servers, pools and keyed tables" in capsys.readouterr().out
@@ -165,7 +165,7 @@ def test_a_model_is_saved_loaded_and_frozen(tmp_path):
 @pytest.mark.slow
 @pytest.mark.frameworks
 @pytest.mark.parametrize("encoding", ["utf-8", "cp1252"])
-def test_the_command_speeds_a_program_up_whatever_its_names(encoding, tmp_path):
+def test_run_command_speeds_up_a_program_with_non_ascii_names(encoding, tmp_path):
     script = tmp_path / FOLDER / "train.py"
     script.parent.mkdir()
     script.write_text(

@@ -1,6 +1,6 @@
-"""Kills workers, a shard, the coordinator and a raylet at random, and checks what became of every gradient.
+"""Kill workers, shards, the coordinator and raylets at random, and check that every gradient is accounted for.
 
-``python -m tests.targets.ray.chaos --kills 30 --seed 1``: a program of its own, as it starts several raylets.
+Run ``python -m tests.targets.ray.chaos --kills 30 --seed 1``. It is a separate program, because it starts raylets.
 """
 
 import argparse
@@ -18,13 +18,13 @@ from gradquorum.ray import Target
 from gradquorum.targets.ray.local_cluster import confined
 
 NUM_WORKERS = 3
-ROWS = 4  # of each gradient, on both shards; no other gradient has them
-SPACE = 1_000_000  # ids of one worker
+ROWS = 4  # Each gradient has this many rows, spread over both shards. No two gradients share a row.
+SPACE = 1_000_000  # Each worker has this many ids.
 SHARDS = Target(2, resources={"shard": 1})
 FAST_HEALTH_CHECKS = {
     "health_check_initial_delay_ms": 0,
     "health_check_period_ms": 500,
-    "health_check_timeout_ms": 10000,  # a raylet that was killed is noticed at once; one may be slow for want of a core
+    "health_check_timeout_ms": 10000,  # A busy raylet may be slow. A killed raylet is still noticed at once.
     "health_check_failure_threshold": 3,
 }
 LOOK_SECONDS = 5.0
@@ -33,7 +33,7 @@ WAIT_SECONDS = 90.0
 
 @ray.remote(num_cpus=0)
 class Board:
-    """What the workers have seen, in a place that is not killed."""
+    """An actor that records the workers' receipts and errors. It is never killed."""
 
     def __init__(self):
         self.receipts = Counter()
@@ -49,7 +49,7 @@ class Board:
         self.receipts[worker, sequence] += 1
         self.events.append((worker, sequence, receipt))
         self.highest[worker] = max(self.highest[worker], sequence)
-        # Who takes the place of a killed worker begins further back, if the round was void: it has to get as far.
+        # After an aborted round, a replacement worker restarts at an earlier sequence number, and must catch up.
         return self.stop and sequence >= self.highest[worker]
 
     def lost(self, worker, sequence, error):
@@ -69,10 +69,10 @@ class Worker:
         self.acc = gq.SparseConditionalAccumulator("int64", (None, 1), "chaos", reduction_type="SUM", target=SHARDS)
 
     def work(self, name, board, worker):
-        """Offer gradients until told to stop. A worker that takes the place of a killed one goes on where that was."""
+        """Apply gradients until told to stop. A replacement worker resumes where the killed worker stopped."""
         acc = gq.attach(name, "ray")
         todo = []
-        following = acc.last_sequence(worker) + 1  # nothing of ours can be lost yet
+        following = acc.last_sequence(worker) + 1  # This process has no gradient to lose yet.
         ray.get(board.begin.remote(worker, following))
         while True:
             sequence = todo.pop(0) if todo else following
@@ -80,7 +80,7 @@ class Worker:
                 receipt = offer(acc, worker, sequence)
             except gq.UnavailableError as error:
                 ray.get(board.lost.remote(worker, sequence, error))
-                todo = sorted({*todo, sequence, *(lost for _, lost in error.resend)})  # the window is 64 wide
+                todo = sorted({*todo, sequence, *(lost for _, lost in error.resend)})  # The dedup window is 64 wide.
                 continue
             following = max(following, sequence + 1)
             assert (receipt.first_status or receipt.status) is gq.ApplyStatus.ACCEPTED, receipt
@@ -98,7 +98,7 @@ def node_of(actor):
 
 
 def patiently(start):
-    """Start what Ray gives up to start too soon where all cores are busy."""
+    """Call `start` with retries, because Ray's startup times out too early when all cores are busy."""
     for left in (4, 3, 2, 1, 0):
         try:
             return start()
@@ -138,13 +138,13 @@ class Chaos:
     def __init__(self, seed):
         self.rng = np.random.default_rng(seed)
         self.raylets = Raylets()
-        node = self.raylets.nodes[0].node_id  # so that the coordinator starts on a node that is killed
+        node = self.raylets.nodes[0].node_id  # The coordinator starts on this node, which is killed later.
         maker = Worker.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=False)).remote()
         ray.get(maker.make_round.remote())
         self.acc = gq.attach("chaos", "ray")
         assert node_of(self.acc._target.client.coordinator) == node
         here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
-        self.board = Board.options(scheduling_strategy=here).remote()  # on the head, which is not killed
+        self.board = Board.options(scheduling_strategy=here).remote()  # The head node is never killed.
         self.workers = [None] * NUM_WORKERS
         self.replaced = Counter()
         self.taken = Counter()
@@ -157,7 +157,7 @@ class Chaos:
         self.workers[worker] = actor, actor.work.remote("chaos", self.board, worker)
 
     def take(self, num_required):
-        """Take a round and note which gradients are in it, each whole."""
+        """Take a round, check that each gradient in it is complete, and record those gradients."""
         deadline = time.monotonic() + WAIT_SECONDS
         while True:
             try:
@@ -165,7 +165,7 @@ class Chaos:
                 break
             except gq.DeadlineExceededError:
                 assert time.monotonic() < deadline, [ray.wait([call], timeout=0) for _, call in self.workers]
-                self.revive()  # Ray may have needed a while to see that a node, and all workers with it, is gone
+                self.revive()  # Ray may be slow to notice that a node has died with all workers on it.
             except gq.UnavailableError:
                 self.voids += 1
                 return False
@@ -187,11 +187,11 @@ class Chaos:
         elif kind == "coordinator":
             ray.kill(client.coordinator, no_restart=False)
         else:
-            self.raylets.replace_node(0)  # the older one
+            self.raylets.replace_node(0)  # Node 0 is the older node.
             self.revive()
 
     def revive(self):
-        """Start the workers again that went with their node. One that failed in itself fails the test."""
+        """Restart the workers that died with their node. An exception in a worker fails the test."""
         for worker, (_, call) in enumerate(self.workers):
             done, _ = ray.wait([call], timeout=0)
             if done:
@@ -226,7 +226,7 @@ class Chaos:
                 near = [event for event in events if event[0] == worker and abs(event[1] - sequence) < 4]
                 lines = "\n".join(f"{offered}: {what}" for _, offered, what in near)
                 raise AssertionError(f"gradient {sequence} of worker {worker} is in no take:\n{lines}")
-            # Each further receipt was for one that is named, or that its worker did not live to hear of.
+            # Each extra receipt is for a gradient that was reported lost, or whose worker died before the report.
             assert times - 1 <= named[worker, sequence] + self.replaced[worker], (worker, sequence, times)
             if not self.replaced[worker]:
                 assert times - 1 == named[worker, sequence], (worker, sequence, times)

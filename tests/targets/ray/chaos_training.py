@@ -1,4 +1,4 @@
-"""Kills workers, the chief, the coordinator, shards and nodes during a training, and compares its bits at the end.
+"""Kill workers, the chief, the coordinator, shards and nodes in training. The result must stay bitwise identical.
 
 ``python -m tests.targets.ray.chaos_training --kills 20 --seed 1``. The first five kills are one of each kind.
 """
@@ -53,7 +53,7 @@ class Chief:
         return self.params
 
     def train(self, last_step):
-        """Return the tables of that step, and the steps to which the training went back."""
+        """Train up to `last_step`. Return the tables, and the steps that training rolled back to."""
         rollbacks = []
         while True:
             try:
@@ -65,13 +65,13 @@ class Chief:
                     rollbacks.append(error.step)
                 elif error.live is None:
                     raise
-                time.sleep(0.1)  # for a worker to come back
+                time.sleep(0.1)  # Wait for a worker to restart.
 
 
 @ray.remote(num_cpus=0)
 class Worker:
     def work(self, params, index):
-        """The loop of any worker: it handles no error."""
+        """Run the standard worker loop, which handles no errors."""
         sync = gq.SyncReplicas(make_group(SHARDS), NUM_WORKERS, num_workers=NUM_WORKERS, update=None)
         training.work(sync, params, index)
 
@@ -81,7 +81,7 @@ class Chaos:
         self.rng, self.options = np.random.default_rng(seed), (folder, seed % 2 == 1)
         self.raylets = Raylets()
         self.group, self.chief = make_group(SHARDS), Chief.remote(*self.options)
-        self.params = ray.get(self.chief.handle.remote())  # it outlives that chief
+        self.params = ray.get(self.chief.handle.remote())  # This handle outlives the first chief.
         self.workers = [self.start_worker(index) for index in range(NUM_WORKERS)]
 
     def start_worker(self, index):
@@ -98,7 +98,7 @@ class Chaos:
             ray.kill(self.chief if kind == "chief" else self.workers[which][0])
 
     def train(self, last_step, kind=None):
-        """Train up to a step with one kill on the way, and start again who was killed. Any other failure is raised."""
+        """Train up to a step with one kill on the way, and restart killed actors. Raise any other failure."""
         call, until = self.chief.train.remote(last_step), time.monotonic() + 2 * WAIT_SECONDS
         if kind is not None:
             self.group.wait_published(last_step - int(self.rng.integers(15, STEPS_PER_KILL)), timeout=WAIT_SECONDS)

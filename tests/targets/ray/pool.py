@@ -1,6 +1,6 @@
-"""Actors that are used again: to start one takes a second, and the contract suite asks for thousands.
+"""A pool of reusable actors. Starting an actor takes a second, and the contract suite needs thousands.
 
-What a test gets is the real coordinator and real shards in processes of their own, made anew by `adopt`.
+Each test gets a real coordinator and real shards in their own processes, reinitialized by `adopt`.
 """
 
 import asyncio
@@ -45,7 +45,7 @@ async def answer(call):
 
 
 class Pool:
-    """Stands in for the names of Ray's namespace while a test uses it."""
+    """A replacement for Ray's registry of named actors, active inside `used`."""
 
     def __init__(self, ray):
         self._ray = ray
@@ -54,7 +54,7 @@ class Pool:
         self._by_name = {}
 
     def _actor(self, kind):
-        # A round that is over leaves calls that are pending.
+        # A closed accumulator leaves pending calls behind.
         return self._classes[kind].options(num_cpus=0, max_concurrency=cluster._MAX_CONCURRENCY).remote()
 
     def find(self, shared_name):
@@ -80,7 +80,7 @@ class Pool:
 
     @contextlib.contextmanager
     def used(self, num_shards=None):
-        """Make rounds on actors of the pool, on so many shards, or on as many as a target asks for."""
+        """Create accumulators on the pool's actors, with `num_shards` shards or else as many as the target requests."""
         before = session.find_coordinator, session.make_coordinator
         session.find_coordinator = self.find
         session.make_coordinator = lambda *arguments: self.make(*arguments, num_shards)

@@ -1,4 +1,4 @@
-"""Sessions with a coordinator: one without a cluster, and those that earlier tests have left."""
+"""Helpers for client sessions: a fake session without a cluster, and cleanup of sessions from earlier tests."""
 
 import threading
 from types import MethodType, SimpleNamespace
@@ -9,7 +9,7 @@ from tests.support import wait_until
 
 
 def stand_in(**members):
-    """Return a session of these members, which calls and retries as a real one does."""
+    """Return a fake session with these attributes, and with the real call and retry logic."""
     client = SimpleNamespace(**members)
     for method in (Client.call, Client.attempt, Client.retry):
         setattr(client, method.__name__, MethodType(method, client))
@@ -21,7 +21,7 @@ def _is_reconnecting():
 
 
 def silence_sessions():
-    """Let the sessions that exist finish their work in the background, and begin no more.
+    """Wait for the existing sessions to finish their background work, and keep them from starting more.
 
     A session outlives its handles. It tries to reconnect when its coordinator ends, which may be a minute later.
     That thread would call the patches of whichever test is running then.
@@ -33,5 +33,5 @@ def silence_sessions():
         client._try_to_reconnect = lambda: None
     released = threading.Event()
     session._start_releasing()
-    session.release_later(SimpleNamespace(usable=True, release=released.set))  # It comes after all that is queued.
+    session.release_later(SimpleNamespace(usable=True, release=released.set))  # This entry is last in the queue.
     wait_until(lambda: released.is_set() and not _is_reconnecting(), "the end of earlier sessions' work")

@@ -1,4 +1,4 @@
-"""What the actors of the Ray target do, without Ray: their methods are called here, in orders that Ray may choose."""
+"""Tests of the Ray target's actors without Ray. They call the methods directly, in orders that Ray may choose."""
 
 import asyncio
 import math
@@ -56,7 +56,7 @@ def put(shard, incarnation, number, *ids):
     return shard.put(incarnation, TOKEN, *pack_rows([(number, {0: rows})]))
 
 
-def test_shard_that_is_told_late_to_begin_an_older_incarnation_keeps_what_it_holds():
+def test_shard_ignores_a_late_begin_of_an_older_incarnation():
     async def run():
         shard = Shard(SPEC, 0, 1)
         await shard.begin(recorded(7))
@@ -71,14 +71,14 @@ def test_shard_that_is_told_late_to_begin_an_older_incarnation_keeps_what_it_hol
     asyncio.run(run())
 
 
-def test_keys_of_compactions_are_of_one_incarnation():
-    # By the clock: an incarnation is as many nanoseconds after another one as it takes to begin.
+def test_compaction_keys_differ_between_incarnations():
+    # Incarnation numbers are timestamps in nanoseconds, so these two are a millisecond apart.
     before, after = (Shards((), incarnation, None, None) for incarnation in (10**18, 10**18 + 10**6))
     assert not {before.new_key() for _ in range(1000)} & {after.new_key() for _ in range(1000)}
 
 
 class Actor:
-    """Stands in for a handle of Ray's on a shard."""
+    """A fake Ray handle to a shard."""
 
     def __init__(self, shard):
         self._shard = shard
@@ -102,7 +102,7 @@ class Actor:
     ],
 )
 def test_log_is_compacted_on_all_shards_or_on_none(monkeypatch, growth, asked):
-    """Of the first shard every row comes twice, of the second none: its log is 1.0 times its distinct rows."""
+    """Every row on the first shard appears twice. The second shard has no duplicates, so its growth is 1.0."""
     shards = [Shard(SPEC, i, 2) for i in range(2)]
     actors = [Actor(shard) for shard in shards]
 
@@ -112,7 +112,7 @@ def test_log_is_compacted_on_all_shards_or_on_none(monkeypatch, growth, asked):
 
         return asyncio.run(together())
 
-    monkeypatch.setattr(Shards, "answers", lambda self, calls: wait(calls))  # the real one asks Ray who has died
+    monkeypatch.setattr(Shards, "answers", lambda self, calls: wait(calls))  # The real method asks Ray for deaths.
     there = Shards(actors, 1, (500,), wait)
     wait([shard.begin(recorded(1)) for shard in shards])
     reducer, blocks, pins = RemoteReducer(SPEC, 0, there), [], []
@@ -135,11 +135,11 @@ def test_log_is_compacted_on_all_shards_or_on_none(monkeypatch, growth, asked):
             np.concatenate([values for _, values, _ in merged]).ravel(), [2] * 100 + [1] * 200
         )
     else:
-        assert [shards for _, shards in there.freed] == [(0, 1)]  # what one of them may hold
+        assert [shards for _, shards in there.freed] == [(0, 1)]  # Either shard may hold a compacted block.
 
 
 def lost(worker, *sequences):
-    """Return losses of a worker that nobody has heard of yet."""
+    """Return an `InFlight` in which these gradients of a worker are lost, but not yet reported."""
     in_flight = InFlight()
     for sequence in sequences:
         receipt = ApplyReceipt(ApplyStatus.ACCEPTED, 0, 0, 1)
@@ -149,7 +149,7 @@ def lost(worker, *sequences):
 
 
 class Sender(apply.Sender):
-    """A sender without actors: notes what is offered, and how."""
+    """A sender without actors, which records the gradients that are submitted."""
 
     def __init__(self, client):
         self._client = client
@@ -171,7 +171,7 @@ class Sender(apply.Sender):
         return ApplyReceipt(ApplyStatus.ACCEPTED, 0, 0, 1)
 
 
-def test_pipeline_submits_nothing_newer_before_its_worker_has_heard_what_is_lost():
+def test_pipeline_reports_losses_before_it_submits_newer_gradients():
     client = SimpleNamespace(incarnation=2, in_flight=lost("a", 3, 4), join=lambda worker: None)
     sender = Sender(client)
     pipeline = SubmittingTarget(sender, client, 4)
@@ -197,7 +197,7 @@ def test_ctrl_c_at_any_moment_of_a_submit_leaves_the_pipeline_usable():
 
 
 @pytest.mark.parametrize("is_recorded", [True, False])
-def test_delivery_is_answered_again_only_when_the_first_one_is_recorded(is_recorded):
+def test_retried_delivery_waits_until_the_first_is_recorded(is_recorded):
     async def run():
         may_record = asyncio.Event()
 
@@ -206,7 +206,7 @@ def test_delivery_is_answered_again_only_when_the_first_one_is_recorded(is_recor
             return is_recorded
 
         committed = CommittedState(None)
-        committed.commit([], 0, (TOKEN, 1), is_final=True)  # where a first call is, which waits for the shards
+        committed.commit([], 0, (TOKEN, 1), is_final=True)  # A first call is now waiting for the shards.
         queue = TakeQueue(SimpleNamespace(committed=committed, record=record, void=lambda: "void"), {})
         again = asyncio.ensure_future(queue.deliver(TOKEN, 1, True))
         _, pending = await asyncio.wait([again], timeout=0)
@@ -218,10 +218,8 @@ def test_delivery_is_answered_again_only_when_the_first_one_is_recorded(is_recor
 
 
 @pytest.mark.parametrize(("answers", "is_delivered"), [([Void(""), None], True), ([Void(""), Void("")], False)])
-def test_delivery_interrupted_while_it_was_saved_is_asked_for_again_in_the_next_incarnation(
-    monkeypatch, answers, is_delivered
-):
-    """The file may have it: to take again at once would lose that round, and wait for another."""
+def test_delivery_interrupted_during_a_save_is_retried_in_the_next_incarnation(monkeypatch, answers, is_delivered):
+    """The checkpoint may record the delivery, so a new take would lose that round and wait for another."""
     monkeypatch.setitem(sys.modules, "ray", SimpleNamespace())
     monkeypatch.setitem(sys.modules, "ray.exceptions", SimpleNamespace(RayError=RuntimeError))
     deliver = SimpleNamespace(remote=lambda *_: answers.pop(0))
@@ -239,8 +237,8 @@ def test_delivery_interrupted_while_it_was_saved_is_asked_for_again_in_the_next_
 
 
 @pytest.mark.parametrize("is_held", [False, True])
-def test_gradient_without_a_name_is_submitted_again_if_its_rows_had_not_arrived(monkeypatch, is_held):
-    """Ray makes an offer only if the calls to the shards have succeeded."""
+def test_unnamed_gradient_is_resubmitted_only_if_its_rows_never_arrived(monkeypatch, is_held):
+    """Ray runs the coordinator's `offer` only if the calls to the shards have succeeded."""
     monkeypatch.setitem(sys.modules, "ray", SimpleNamespace())
     monkeypatch.setitem(sys.modules, "ray.exceptions", SimpleNamespace(RayError=RuntimeError))
     accepted = pack_judged([Judged(ApplyReceipt(ApplyStatus.ACCEPTED, 0, 0, 1), 0, 0, None)])
@@ -279,8 +277,8 @@ def test_gradient_without_a_name_is_submitted_again_if_its_rows_had_not_arrived(
     ],
     ids=["publish", "discard", "load_state"],
 )
-def test_call_whose_answer_is_lost_is_made_again_if_that_does_no_harm(monkeypatch, what, call, is_asked_again):
-    """To discard again would return another number, and perhaps drop what has come since."""
+def test_call_with_a_lost_reply_is_retried_only_if_idempotent(monkeypatch, what, call, is_asked_again):
+    """A second discard would return a different count, and might drop newer gradients."""
     monkeypatch.setitem(sys.modules, "ray", SimpleNamespace())
     monkeypatch.setitem(sys.modules, "ray.exceptions", SimpleNamespace(RayError=RuntimeError))
     client, asked = object.__new__(Client), []
@@ -308,7 +306,7 @@ def test_call_whose_answer_is_lost_is_made_again_if_that_does_no_harm(monkeypatc
 
 
 @pytest.mark.parametrize("found", [None, SimpleNamespace(_actor_id=b"2")], ids=["free", "in use again"])
-def test_round_whose_coordinator_has_ended_is_closed_whoever_has_its_name(monkeypatch, found):
+def test_handle_is_closed_after_its_coordinator_ends_even_if_the_name_is_reused(monkeypatch, found):
     monkeypatch.setattr(session, "find_coordinator", lambda name: found)
     client = object.__new__(Client)
     client.shared_name, client.coordinator = "emb", SimpleNamespace(_actor_id=b"1")
@@ -317,7 +315,7 @@ def test_round_whose_coordinator_has_ended_is_closed_whoever_has_its_name(monkey
     assert client.over
 
 
-def test_reconnect_that_a_shutdown_interrupts_does_not_start_ray_again(monkeypatch):
+def test_reconnect_interrupted_by_shutdown_does_not_restart_ray(monkeypatch):
     names = ("ObjectStoreFullError", "OutOfDiskError", "RayActorError", "RayError", "RayTaskError")
     monkeypatch.setitem(sys.modules, "ray", SimpleNamespace())
     monkeypatch.setitem(sys.modules, "ray.exceptions", SimpleNamespace(**dict.fromkeys(names, ConnectionError)))
@@ -335,7 +333,7 @@ def test_reconnect_that_a_shutdown_interrupts_does_not_start_ray_again(monkeypat
         client.resume(1)
 
 
-def test_thread_that_closes_dropped_handles_continues_when_a_coordinator_answers_by_an_error(monkeypatch):
+def test_release_thread_survives_an_error_from_a_coordinator(monkeypatch):
     class EndOfTest(Exception):
         pass
 

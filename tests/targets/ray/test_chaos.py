@@ -1,4 +1,4 @@
-"""Anybody can be killed at any moment, and no gradient is lost unnoticed or counts twice."""
+"""If processes are killed at random, no gradient is silently lost or counted twice."""
 
 import os
 import secrets
@@ -14,11 +14,11 @@ ROOT = Path(__file__).parents[3]
 pytestmark = [pytest.mark.ray, pytest.mark.soak_only, pytest.mark.timeout(500)]
 
 
-def test_every_accepted_gradient_is_in_one_take_or_named_once_and_then_in_one_take():
+def test_every_accepted_gradient_is_taken_exactly_once_despite_random_kills():
     run("chaos", num_kills=15)
 
 
-def test_result_is_bitwise_identical_to_an_undisturbed_run():
+def test_training_is_bitwise_identical_despite_random_kills():
     run("chaos_training", num_kills=25)
 
 
@@ -26,7 +26,7 @@ def run(program, num_kills):
     pytest.importorskip("ray")
     seed = int.from_bytes(os.urandom(4), "big")
     command = [sys.executable, "-m", f"tests.targets.ray.{program}", "--kills", str(num_kills), "--seed", str(seed)]
-    # A token of its own: an earlier `ray.init` here turns authentication on, with a token that the child cannot find.
+    # An earlier `ray.init` here enables authentication with a token that the child cannot find, so pass a new token.
     authentication = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}
     environment = {**os.environ, **authentication, "PYTHONPATH": str(ROOT)}
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=450)

@@ -1,6 +1,6 @@
-"""What is in the file of a round on Ray when a shard dies while it is written.
+"""The checkpoint of an accumulator on Ray stays consistent if a shard dies while it is being written.
 
-The methods of the coordinator and the shard are called here, in one event loop and without Ray.
+The tests call the methods of the coordinator and the shard directly, in one event loop and without Ray.
 """
 
 import asyncio
@@ -36,11 +36,11 @@ def answer_of(answer):
 
 
 class ActorError(Exception):
-    """Stands in for Ray's `RayActorError`."""
+    """A fake of Ray's `RayActorError`."""
 
 
 class Actor:
-    """Stands in for a handle of Ray's on a shard, which is replaced at once when it is killed."""
+    """A fake Ray handle to a shard. A killed shard restarts immediately."""
 
     def __init__(self, *arguments):
         self._arguments = arguments
@@ -68,7 +68,7 @@ class Actor:
 
 
 class Cluster:
-    """A coordinator with one shard, and one process that uses its round."""
+    """A coordinator with one shard, and one client of its accumulator."""
 
     def __init__(self, monkeypatch, folder, **options):
         self.spec = RoundSpec("sparse", {"": gq.SparseSpec("float64", (100, 1), "SUM")}, Options(**options))
@@ -90,7 +90,7 @@ class Cluster:
         assert (await self.actor.open(TOKEN, keepalive, self.number, self.spec)).engine_name
 
     def during_next_write(self, do, *, is_written):
-        """Do something while the file is written the next time: when it has been replaced, or before that."""
+        """Run `do` during the next checkpoint write: after the file is replaced if `is_written`, else before."""
         self._to_do = do, is_written
 
     def _written(self, *arguments, **options):
@@ -103,7 +103,7 @@ class Cluster:
             self._write(*arguments, **options)
 
     def taker(self):
-        """Return the takes of the process, whose calls block the thread that makes them."""
+        """Return the client's `Taker`, whose calls block the calling thread."""
 
         def make(method):
             return SimpleNamespace(remote=lambda *arguments: getattr(self.actor, method)(*arguments))
@@ -132,14 +132,14 @@ class Cluster:
         return Taker(client, self.number, self.spec)
 
     async def strike(self):
-        """Kill the shard, and return when the coordinator has heard of that."""
+        """Kill the shard, and wait until the coordinator has noticed."""
         before = self.recovery.reason
         self.shard.kill()
         while self.recovery.reason == before:
             await asyncio.sleep(0.001)
 
     async def call_with_retry(self, method, *arguments):
-        """Make a call until it is answered in the incarnation in which it was made, as a client does."""
+        """Retry a call until it completes within one incarnation, as a client does."""
         while True:
             await self.recovery.ready()
             answer = await getattr(self.actor, method)(TOKEN, self.recovery.incarnation, *arguments)
@@ -153,7 +153,7 @@ class Cluster:
         return await self.ask("control", operation)
 
     async def offer(self, gradients, worker=None, sequence=None):
-        """Offer gradients of ones by their ids, in one call, and return the answers."""
+        """Submit one gradient of ones for each list of ids, all in one call, and return the replies."""
         prepared = []
         for ids in gradients:
             metadata = (PartMetadata((0,), 16 * len(ids), True, None, (1,)),)
@@ -168,7 +168,7 @@ class Cluster:
         return [answer] * len(prepared) if type(answer) is Void else unpack_judged(answer)
 
     async def apply(self, *ids, **name):
-        """Offer a gradient until it is judged, and return its receipt."""
+        """Resubmit a gradient until it is accepted or rejected, and return its receipt."""
         while True:
             await self.recovery.ready()
             (answer,) = await self.offer([ids], **name)
@@ -178,7 +178,7 @@ class Cluster:
 
 @pytest.fixture
 def run(monkeypatch, tmp_path):
-    """Run a test with a cluster of its own."""
+    """Return a function that runs a coroutine function on a new `Cluster`."""
     pytest.importorskip("safetensors")
 
     def run(test, **options):
@@ -197,7 +197,7 @@ is_written = pytest.mark.parametrize("is_written", [True, False], ids=["written"
 
 @is_written
 @pytest.mark.parametrize("name", [{}, {"worker": "a", "sequence": 0}], ids=["unnamed", "named"])
-def test_gradient_counts_once_if_a_shard_dies_while_it_is_saved(run, is_written, name):
+def test_gradient_counts_once_if_a_shard_dies_during_the_save(run, is_written, name):
     async def test(cluster):
         cluster.during_next_write(cluster.strike, is_written=is_written)
         assert (await cluster.apply(1, **name)).status is ApplyStatus.ACCEPTED
@@ -207,7 +207,7 @@ def test_gradient_counts_once_if_a_shard_dies_while_it_is_saved(run, is_written,
 
 
 @is_written
-def test_gradients_that_travel_together_count_once_if_a_shard_dies_while_one_waits_for_room(run, is_written):
+def test_batched_gradients_count_once_if_a_shard_dies_while_one_is_blocked(run, is_written):
     async def test(cluster):
         assert await cluster.apply(0, 1)
         number = cluster.recovery.incarnation
@@ -232,7 +232,7 @@ def test_gradients_that_travel_together_count_once_if_a_shard_dies_while_one_wai
 
 
 @is_written
-def test_discard_returns_what_it_has_dropped_if_a_shard_dies_while_that_is_saved(run, is_written):
+def test_discard_returns_the_right_count_if_a_shard_dies_during_the_save(run, is_written):
     async def test(cluster):
         for _ in range(2):
             await cluster.apply(1)
@@ -244,7 +244,7 @@ def test_discard_returns_what_it_has_dropped_if_a_shard_dies_while_that_is_saved
 
 
 @is_written
-def test_state_is_loaded_once_if_a_shard_dies_while_that_is_saved(run, is_written):
+def test_state_is_loaded_once_if_a_shard_dies_during_the_save(run, is_written):
     async def test(cluster):
         await cluster.apply(1)
         state = await cluster.ask("state")
@@ -256,8 +256,8 @@ def test_state_is_loaded_once_if_a_shard_dies_while_that_is_saved(run, is_writte
     run(test)
 
 
-def test_round_that_is_delivered_while_others_are_saved_is_not_lost_if_a_shard_dies(run):
-    """The file must not say that it has gone without saying who has it: its taker would let go of it."""
+def test_round_delivered_during_a_save_is_not_lost_if_a_shard_dies(run):
+    """A checkpoint that omits the round must record its delivery. Otherwise the taker would discard the round."""
 
     async def test(cluster):
         await cluster.apply(1)
@@ -276,21 +276,21 @@ def test_round_that_is_delivered_while_others_are_saved_is_not_lost_if_a_shard_d
         cluster.during_next_write(queue_others, is_written=True)
         await cluster.apply(2)
         await asyncio.gather(*calls)
-        assert await cluster.actor.deliver(TOKEN, take, True) is None  # as a taker asks again
+        assert await cluster.actor.deliver(TOKEN, take, True) is None  # The taker retries.
         assert await cluster.control(control.NumAccumulated()) == 2
 
     run(test)
 
 
 class CutOff(BaseException):
-    """Stands in for Ctrl-C."""
+    """A stand-in for KeyboardInterrupt."""
 
 
 @pytest.mark.parametrize("meanwhile", ["nothing happens", "a shard dies", "another take begins"])
-def test_round_whose_take_is_interrupted_after_its_delivery_comes_again(run, monkeypatch, meanwhile):
+def test_take_interrupted_after_delivery_leaves_its_round_to_the_next_take(run, monkeypatch, meanwhile):
     monkeypatch.setattr(
         "gradquorum.targets.ray.client.take.threading", SimpleNamespace(current_thread=int, main_thread=int)
-    )  # as in the main one
+    )  # Every thread now counts as the main thread.
 
     async def test(cluster):
         await cluster.apply(1)
@@ -322,7 +322,7 @@ def test_round_whose_take_is_interrupted_after_its_delivery_comes_again(run, mon
     run(test)
 
 
-def test_round_that_only_this_process_has_counts_as_discarded_if_it_is_closed(run):
+def test_close_counts_a_round_kept_by_the_client_as_discarded(run):
     async def test(cluster):
         await cluster.apply(1)
         target = RayTarget.__new__(RayTarget)
@@ -338,15 +338,15 @@ def test_round_that_only_this_process_has_counts_as_discarded_if_it_is_closed(ru
         with pytest.raises(CutOff):
             await asyncio.to_thread(target._taker.take, 1, 5.0, False, lambda merged: merged)
         await cluster.recovery.ready()
-        await asyncio.to_thread(target._taker.reclaim)  # as the next call does
+        await asyncio.to_thread(target._taker.reclaim)  # The next call would do this.
         assert target._taker.num_kept == 1
         assert (target.close(for_all=False), target._taker.num_kept) == (1, 0)
 
     run(test)
 
 
-def test_take_that_was_given_up_before_it_came_is_not_asked_for_again(run):
-    """The thread of a coroutine that was cancelled would do so for ever: the queue of before is gone."""
+def test_take_abandoned_before_it_arrives_is_not_retried(run):
+    """Otherwise the thread of a canceled coroutine would retry forever, because the old queue is gone."""
 
     async def test(cluster):
         take = next(cluster._numbers)
@@ -358,7 +358,7 @@ def test_take_that_was_given_up_before_it_came_is_not_asked_for_again(run):
     run(test)
 
 
-def test_take_that_is_put_in_the_queue_again_as_the_answer_was_lost_is_there_once(run):
+def test_retried_enqueue_queues_the_take_only_once(run):
     async def test(cluster):
         take = next(cluster._numbers)
         for _ in range(2):
@@ -371,7 +371,7 @@ def test_take_that_is_put_in_the_queue_again_as_the_answer_was_lost_is_there_onc
     run(test)
 
 
-def test_take_can_be_cancelled_after_a_shard_has_died_before_it_is_in_the_new_queue(run):
+def test_take_can_be_canceled_between_a_shard_death_and_its_requeue(run):
     async def test(cluster):
         take = next(cluster._numbers)
         await cluster.call_with_retry("enqueue", cluster.number, take, 1, None, False)
@@ -384,7 +384,7 @@ def test_take_can_be_cancelled_after_a_shard_has_died_before_it_is_in_the_new_qu
     run(test)
 
 
-def test_take_that_was_delivered_before_a_shard_died_cannot_be_cancelled(run):
+def test_take_delivered_before_a_shard_died_cannot_be_canceled(run):
     async def test(cluster):
         take = next(cluster._numbers)
         await cluster.apply(1)
@@ -397,7 +397,7 @@ def test_take_that_was_delivered_before_a_shard_died_cannot_be_cancelled(run):
     run(test)
 
 
-def test_who_takes_over_hears_of_no_gradient_that_is_forgotten(run):
+def test_last_sequence_omits_a_gradient_whose_save_was_aborted(run):
     async def test(cluster):
         asked = []
 
@@ -413,7 +413,7 @@ def test_who_takes_over_hears_of_no_gradient_that_is_forgotten(run):
     run(test)
 
 
-def test_round_can_be_closed_while_it_is_saved(run):
+def test_accumulator_can_be_closed_during_a_save(run):
     async def test(cluster):
         export, closed = cluster.shard._shard.export, []
 
@@ -429,11 +429,11 @@ def test_round_can_be_closed_while_it_is_saved(run):
     run(test)
 
 
-def test_state_is_asked_for_again_if_it_hears_of_a_shards_death_before_the_coordinator(run):
+def test_state_call_is_retried_if_it_sees_a_shard_death_before_the_coordinator(run):
     async def test(cluster):
         await cluster.apply(1)
         before = await cluster.ask("state")
-        cluster.recovery.stop()  # its watch is late
+        cluster.recovery.stop()  # Simulate a coordinator that is slow to notice.
         cluster.shard.kill()
         assert (await cluster.ask("state")).keys() == before.keys()
 
@@ -441,7 +441,7 @@ def test_state_is_asked_for_again_if_it_hears_of_a_shards_death_before_the_coord
 
 
 @pytest.mark.parametrize("meanwhile", ["nothing happens", "it is cancelled", "it is cancelled after another take"])
-def test_event_loop_of_a_coroutine_continues_while_its_delivery_is_saved(run, meanwhile):
+def test_take_async_does_not_block_the_event_loop_while_its_delivery_is_saved(run, meanwhile):
     async def test(cluster):
         def count(timeout):
             return cluster.taker().take(1, timeout, False, lambda merged: merged.num_gradients)
@@ -475,7 +475,7 @@ def test_event_loop_of_a_coroutine_continues_while_its_delivery_is_saved(run, me
     run(test)
 
 
-def test_round_is_not_given_back_if_its_coroutine_returns_it_while_another_thread_looks_for_closed_loops(run):
+def test_reclaim_does_not_give_back_a_round_that_a_coroutine_just_returned(run):
     async def test(cluster):
         taker, take = cluster.taker(), next(cluster._numbers)
         await cluster.apply(1)

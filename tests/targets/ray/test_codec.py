@@ -1,4 +1,4 @@
-"""What travels between the handles and actors of a round on Ray arrives as it was, whatever msgpack cannot hold."""
+"""Messages between handles and actors on Ray survive a round trip, even with values that msgpack cannot hold."""
 
 import math
 
@@ -25,7 +25,7 @@ LAST = 2**63 - 1
 
 
 @pytest.mark.parametrize("worker", [0, -5, 10**30, "7", "", "\udc80 \N{SNOWMAN}"], ids=ascii)
-def test_offer_keeps_its_worker_and_terms(worker):
+def test_offer_round_trip_preserves_worker_options_and_metadata(worker):
     options = ApplyOptions(-LAST - 1, worker, LAST, 1e-320, True, 0.25)
     metadata = PartMetadata((0, 2), 96, False, None, (4, 0)), PartMetadata((), 0, True, "\udcff: too wide", None)
     (offer,) = codec.unpack_offers(b"me", codec.pack_offers([Prepared(3, metadata, options, {0: {}, 2: {}})]))
@@ -35,7 +35,7 @@ def test_offer_keeps_its_worker_and_terms(worker):
 
 
 @pytest.mark.parametrize("options", [ApplyOptions(None), ApplyOptions(0, "without a sequence")])
-def test_offer_without_a_sequence_names_nothing_to_send_again(options):
+def test_offer_without_a_sequence_lists_nothing_to_resend(options):
     prepared = Prepared(0, (PartMetadata((0,), 8, True, None, ()),), options, {0: {}})
     (offer,) = codec.unpack_offers(b"me", codec.pack_offers([prepared]))
     assert (astuple(offer.options), offer.parts[0].content.offered) == (astuple(options), ())
@@ -43,7 +43,7 @@ def test_offer_without_a_sequence_names_nothing_to_send_again(options):
 
 @pytest.mark.parametrize("status", ApplyStatus)
 @pytest.mark.parametrize("marks", [None, NO_MARKS, Marks(LAST, bytes(range(65)))], ids=["none", "empty", "full"])
-def test_receipt_keeps_its_numbers(status, marks):
+def test_receipt_round_trip_preserves_all_fields(status, marks):
     receipts = ApplyReceipt(status, LAST, 2**64 - 1, 0), ApplyReceipt(ApplyStatus.DUPLICATE, 0, 0, 5, status)
     packed = codec.pack_judged([Judged(receipt, 7, 6, marks) for receipt in receipts])
     assert type(packed) is bytes
@@ -52,12 +52,12 @@ def test_receipt_keeps_its_numbers(status, marks):
 
 
 @pytest.mark.parametrize("other", [Failure(gq.DeadlineExceededError("full", have=1, need=2)), Void("it died")])
-def test_answers_among_which_one_is_no_receipt_are_left_to_ray(other):
+def test_replies_that_include_a_non_receipt_survive_a_round_trip(other):
     answers = [Judged(ApplyReceipt(ApplyStatus.ACCEPTED, 0, 0, 1), 0, 0, None), other]
     assert codec.unpack_judged(codec.pack_judged(list(answers))) == answers
 
 
-def test_plans_keep_keys_weights_and_shapes():
+def test_plan_round_trip_preserves_keys_weights_and_shapes():
     entries = Entry((b"", 0), math.inf, None), Entry((b"\xff" * 16, LAST), 0.1, (1, 3))
     plans = [Plan(0, entries, (2, 3), 2), Plan(1, (), (), 0)]
     got = codec.unpack_plans(codec.pack_plans(plans))

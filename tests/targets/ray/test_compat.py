@@ -1,4 +1,4 @@
-"""A Ray that lacks a private name loses only what needs it, and says so. Uses Ray's module, but no cluster."""
+"""If Ray lacks a private name, only the feature that needs it is lost, with a message. No cluster is started."""
 
 import os
 import re
@@ -32,7 +32,7 @@ def ray(monkeypatch):
     ],
     ids=["resource", "state", "lock", "disconnect"],
 )
-def test_missing_name_that_we_can_do_without_is_logged_once(ray, monkeypatch, caplog, name, use, expected):
+def test_missing_optional_private_name_is_logged_once(ray, monkeypatch, caplog, name, use, expected):
     with monkeypatch.context() as patch:
         patch.delattr(name)
         assert [use(), use()] == [expected, expected]
@@ -41,7 +41,7 @@ def test_missing_name_that_we_can_do_without_is_logged_once(ray, monkeypatch, ca
 
 
 @pytest.mark.frameworks
-def test_local_cluster_that_cannot_be_kept_on_loopback_does_not_start(ray, monkeypatch):
+def test_local_cluster_does_not_start_if_it_cannot_stay_on_loopback(ray, monkeypatch):
     monkeypatch.delattr("ray._private.ray_constants.ENABLE_RAY_CLUSTER")
     before = dict(os.environ)
     with pytest.raises(ImportError, match=r"local_cluster: .*ENABLE_RAY_CLUSTER"), local_cluster():
@@ -50,7 +50,7 @@ def test_local_cluster_that_cannot_be_kept_on_loopback_does_not_start(ray, monke
 
 
 @pytest.mark.frameworks
-def test_handle_without_an_id_is_named(ray):
+def test_handle_without_an_actor_id_raises_import_error(ray):
     with pytest.raises(ImportError, match=r"does not have ActorHandle\._actor_id"):
         _compat.actor_id(object())
 

@@ -1,4 +1,4 @@
-"""What a process hears of Ray itself: connections that ended, warnings, and that it is not installed."""
+"""Behavior when Ray is shut down, interrupted or not installed, and the absence of warnings from Ray."""
 
 import subprocess
 import sys
@@ -53,7 +53,7 @@ cluster.close()
 """
 
 
-def test_shutdown_ends_what_is_pending_and_the_next_cluster_has_rounds_of_its_own():
+def test_shutdown_fails_pending_calls_and_a_new_cluster_starts_empty():
     run = subprocess.run([sys.executable, "-c", TWO_CLUSTERS], capture_output=True, text=True, timeout=240, check=False)
     assert run.stdout.splitlines() == [
         "UnavailableError UnavailableError UnavailableError",
@@ -100,7 +100,7 @@ for _ in range(3):
 """
 
 
-def test_process_survives_a_shutdown_while_its_threads_make_calls_and_drop_references(ray_cluster, actors, name):
+def test_process_survives_a_shutdown_while_its_threads_use_ray(ray_cluster, actors, name):
     context = ray_cluster.get_runtime_context()
     command = [sys.executable, "-c", BUSY_THREADS, context.gcs_address, context.namespace, name]
     actors(gq.SparseConditionalAccumulator("float64", (100, 1), name, target="ray"))
@@ -110,7 +110,7 @@ def test_process_survives_a_shutdown_while_its_threads_make_calls_and_drop_refer
     assert run.returncode == 0, run.stderr
 
 
-def test_ctrl_c_at_any_moment_of_a_call_leaves_the_connection_as_it_was(ray_cluster):
+def test_ctrl_c_at_any_moment_of_a_call_leaves_the_connection_usable(ray_cluster):
     acc = gq.SparseConditionalAccumulator("float64", (100, 1), target="ray")
     moment = 0
     while cut_off(acc.num_accumulated, moment, events=("call", "c_return")):
@@ -121,7 +121,7 @@ def test_ctrl_c_at_any_moment_of_a_call_leaves_the_connection_as_it_was(ray_clus
 
 
 @pytest.mark.usefixtures("pooled")
-def test_finalizer_in_the_thread_that_delivers_answers_may_leave_and_close(ray_cluster, make):
+def test_finalizer_in_rays_callback_thread_can_leave_and_close(ray_cluster, make):
     acc, other = make(), make()
     worker = acc.worker("gone")
     coordinator, token = acc._target._client.coordinator, acc._target._client.token
@@ -136,7 +136,7 @@ def test_finalizer_in_the_thread_that_delivers_answers_may_leave_and_close(ray_c
         worker.leave()
 
     assert live_workers() == ["gone"]
-    # The collector may run in any thread. The callback of a pending call gets us into that one.
+    # The garbage collector may run in any thread. A pending call's callback runs our code in Ray's callback thread.
     pending = coordinator.keepalive.remote(b"test")
     pending.future().add_done_callback(finalize)
     coordinator.__ray_call__.remote(lambda self: self._session(b"test").ended.set())
@@ -144,7 +144,7 @@ def test_finalizer_in_the_thread_that_delivers_answers_may_leave_and_close(ray_c
     wait_until(lambda: live_workers() == [], "the worker's leaving")
 
 
-def test_actor_that_asks_whether_it_was_restarted_gets_no_warning(ray_cluster):
+def test_was_restarted_emits_no_warning(ray_cluster):
     @ray_cluster.remote(num_cpus=0)
     class Actor:
         def ask(self):
@@ -155,7 +155,7 @@ def test_actor_that_asks_whether_it_was_restarted_gets_no_warning(ray_cluster):
     assert ray_cluster.get(Actor.remote().ask.remote()) == (False, [])
 
 
-def test_watch_of_a_local_accumulator_is_rejected_without_ray_too(monkeypatch):
+def test_watch_rejects_a_local_accumulator_even_without_ray(monkeypatch):
     monkeypatch.setitem(sys.modules, "ray", None)
     with gq.SparseConditionalAccumulator("float32") as acc, pytest.raises(gq.InvalidArgumentError, match="on Ray"):
         gqr.watch(acc, {})

@@ -1,4 +1,4 @@
-"""What becomes of a handle that Ray cannot wait for while it unpickles."""
+"""A handle attaches in the background if Ray cannot wait for it during unpickling."""
 
 import threading
 
@@ -8,7 +8,7 @@ import gradquorum as gq
 from gradquorum.targets.ray.client import unpickling
 
 
-def test_handle_that_fails_to_attach_later_says_why_when_it_is_used_and_counts_as_closed(monkeypatch):
+def test_failed_deferred_attach_raises_on_use_and_the_handle_counts_as_closed(monkeypatch):
     lock, may_end = threading.RLock(), threading.Event()
 
     def attach():

@@ -1,4 +1,4 @@
-"""With durability="checkpoint" nothing is lost, whoever dies, and nobody is told anything."""
+"""With durability="checkpoint", the death of any actor loses nothing and raises no error."""
 
 import asyncio
 import os
@@ -46,7 +46,7 @@ def offer(acc, worker, sequence, **options):
 
 
 @pytest.mark.one_case
-def test_accepted_gradients_and_marks_survive(acc, strike):
+def test_accepted_gradients_and_sequence_numbers_survive_a_restart(acc, strike):
     assert offer(acc, 1, 0)
     acc.take_grad(1)
     acc.publish()
@@ -58,7 +58,7 @@ def test_accepted_gradients_and_marks_survive(acc, strike):
     assert_rows(acc.take_grad(2, timeout=TIMEOUT), [1, 50], [2, 110])
 
 
-def test_name_that_was_opened_with_another_spec_first_can_be_opened_anyway(ray_cluster, name, tmp_path):
+def test_checkpoint_still_opens_after_an_attempt_with_the_wrong_spec(ray_cluster, name, tmp_path):
     def sparse(num_rows):
         target = Target(1, durability="checkpoint", folder=tmp_path)
         return gq.SparseConditionalAccumulator("float32", (num_rows, 1), name, target=target)
@@ -66,7 +66,7 @@ def test_name_that_was_opened_with_another_spec_first_can_be_opened_anyway(ray_c
     pytest.importorskip("safetensors")
     acc = sparse(5)
     assert acc.apply_grad([1], [[1.0]])
-    for actor in (*acc._target._client.shards, acc._target._client.coordinator):  # as when the cluster is shut down
+    for actor in (*acc._target._client.shards, acc._target._client.coordinator):  # Simulate a cluster shutdown.
         ray_cluster.kill(actor)
     wait_until(lambda: find_coordinator(name) is None, "the end of the coordinator")
     with pytest.raises(gq.InvalidArgumentError, match="state: expected the state of"):
@@ -77,20 +77,20 @@ def test_name_that_was_opened_with_another_spec_first_can_be_opened_anyway(ray_c
 
 
 @pytest.mark.one_case
-def test_waiting_takes_continue(acc, strike):
+def test_waiting_takes_survive_a_restart(acc, strike):
     take, future = Call(acc.take_grad, 2), None
     wait_for_waiters(acc, 1)
     future = acc.submit_take(1)
     assert offer(acc, 1, 0)
     strike(acc)
-    for worker in (2, 3):  # the takes queue again, in any order
+    for worker in (2, 3):  # The takes are requeued in any order.
         assert offer(acc, worker, 0, local_step=None)
     results = [result.num_gradients for result in (take.result(), future.result(TIMEOUT))]
     assert sum(results) == 3
 
 
 @pytest.mark.one_case
-def test_detached_round_that_did_not_arrive_comes_again(acc, strike):
+def test_take_is_retried_if_an_actor_dies_before_delivery(acc, strike):
     assert offer(acc, 1, 0)
     struck = []
 
@@ -103,9 +103,9 @@ def test_detached_round_that_did_not_arrive_comes_again(acc, strike):
     assert (len(struck), acc.num_accumulated(), acc.num_undelivered) == (1, 0, 0)
 
 
-def test_every_call_takes_effect_once_when_shards_die_while_the_round_is_saved(ray_cluster, name, tmp_path):
+def test_every_call_takes_effect_once_if_shards_die_during_saves(ray_cluster, name, tmp_path):
     pytest.importorskip("safetensors")
-    rows = np.ones((40_000, 64), np.float32)  # so that a save takes a while
+    rows = np.ones((40_000, 64), np.float32)  # This many rows make each save slow.
     target = Target(1, durability="checkpoint", folder=tmp_path)
     acc = gq.SparseConditionalAccumulator("float32", (None, 64), name, target=target)
     assert acc.apply_grad(np.arange(len(rows)), rows)
@@ -127,7 +127,7 @@ def test_every_call_takes_effect_once_when_shards_die_while_the_round_is_saved(r
 
 
 @pytest.mark.parametrize("durability", [None, "checkpoint"])
-def test_round_is_closed_for_all_when_the_coordinator_has_just_died(ray_cluster, name, tmp_path, durability):
+def test_close_for_all_works_right_after_the_coordinator_dies(ray_cluster, name, tmp_path, durability):
     pytest.importorskip("safetensors")
     target = Target(1, None, "detached", durability, folder=durability and tmp_path)
     acc = gq.SparseConditionalAccumulator("float32", (5, 1), name, target=target)
@@ -141,7 +141,7 @@ def test_round_is_closed_for_all_when_the_coordinator_has_just_died(ray_cluster,
     assert list(tmp_path.iterdir()) == []
 
 
-def test_timeouts_do_not_begin_again_when_an_actor_dies(ray_cluster, name, tmp_path, monkeypatch):
+def test_timeouts_are_not_reset_when_an_actor_dies(ray_cluster, name, tmp_path, monkeypatch):
     pytest.importorskip("safetensors")
     target = Target(1, durability="checkpoint", folder=tmp_path)
     acc = gq.SparseConditionalAccumulator("float64", (5, 1), name, target=target, max_bytes=20, on_full="block")
@@ -157,7 +157,7 @@ def test_timeouts_do_not_begin_again_when_an_actor_dies(ray_cluster, name, tmp_p
     ]
     wait_for_waiters(other, 3)
     wait_until(lambda: num_blocked(acc) == 1)
-    monkeypatch.setattr(clock, "monotonic", lambda: time.monotonic() + hour)  # in this process only
+    monkeypatch.setattr(clock, "monotonic", lambda: time.monotonic() + hour)  # This affects only this process.
     for one in (acc, other):
         ray_cluster.kill(one._target._client.shards[0], no_restart=False)
     assert [type(call.error()) for call in calls] == [gq.DeadlineExceededError] * len(calls)

@@ -1,4 +1,4 @@
-"""A round ends, and its name is free again, also when its shards do not come back or never came."""
+"""An accumulator shuts down and frees its name, even if its shards never start or never restart."""
 
 import asyncio
 
@@ -18,7 +18,7 @@ TOKEN = b"me"
 
 
 class Deserted(Coordinator):
-    """A coordinator, in this process, whose shards do not answer."""
+    """An in-process coordinator whose shards do not respond."""
 
     def __init__(self, lifetime=None):
         super().__init__("round", SPEC, Target(lifetime=lifetime))
@@ -37,7 +37,7 @@ def _soon(monkeypatch):
     monkeypatch.setattr(actor, "_GRACE_SECONDS", 0.01)
 
 
-def test_close_for_all_ends_a_round_whose_shard_does_not_come_back():
+def test_close_for_all_succeeds_if_a_shard_never_restarts():
     async def run():
         there = Deserted()
         there.recovery._has_begun = True
@@ -48,7 +48,7 @@ def test_close_for_all_ends_a_round_whose_shard_does_not_come_back():
 
 
 @pytest.mark.parametrize("lifetime", [None, "detached"])
-def test_round_whose_shards_never_came_ends_with_the_process_that_asked_for_it(lifetime):
+def test_coordinator_exits_with_its_creator_if_the_shards_never_started(lifetime):
     from ray.exceptions import RayError
 
     async def run():
@@ -66,9 +66,7 @@ def test_round_whose_shards_never_came_ends_with_the_process_that_asked_for_it(l
     ("lifetime", "is_restarted", "ends"),
     [(None, False, True), (None, True, True), ("detached", False, True), ("detached", True, False)],
 )
-def test_coordinator_that_no_process_calls_ends_unless_it_keeps_a_detached_round(
-    monkeypatch, lifetime, is_restarted, ends
-):
+def test_unused_coordinator_exits_unless_it_is_detached_and_restarted(monkeypatch, lifetime, is_restarted, ends):
     monkeypatch.setattr(recovery, "was_restarted", lambda: is_restarted)
 
     async def run():
@@ -79,7 +77,7 @@ def test_coordinator_that_no_process_calls_ends_unless_it_keeps_a_detached_round
     asyncio.run(run())
 
 
-def test_round_that_is_starting_ends_when_the_last_constructor_gives_up():
+def test_starting_accumulator_shuts_down_when_the_last_constructor_gives_up():
     async def run():
         there, tokens = Deserted(), (b"first", b"second")
         keepalive = asyncio.get_running_loop().create_future()

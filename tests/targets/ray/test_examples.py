@@ -1,4 +1,4 @@
-"""The examples run to their end, on the cluster of the other tests."""
+"""The Ray examples run to completion on the shared test cluster."""
 
 import importlib.util
 import re
@@ -28,14 +28,14 @@ def run_example(name):
     try:
         module.main()
     finally:
-        signal.signal(signal.SIGINT, handler)  # Ray Train leaves its own, and later tests would not see Ctrl-C
+        signal.signal(signal.SIGINT, handler)  # Ray Train leaves its handler, which hides Ctrl-C from later tests.
 
 
 def assert_trained(lines):
-    assert re.fullmatch(r"step 20: distance from 1 is 0\.0[0-4]\d", lines[-1]), lines  # it begins at 1
+    assert re.fullmatch(r"step 20: distance from 1 is 0\.0[0-4]\d", lines[-1]), lines  # It starts at 1.
 
 
-def test_tasks_train_on_from_the_checkpoint_when_a_shard_dies(ray_cluster, capsys, monkeypatch):
+def test_ray_tasks_example_resumes_from_the_checkpoint_when_a_shard_dies(ray_cluster, capsys, monkeypatch):
     run = gq.SyncReplicas.run
 
     def run_and_lose_a_shard(sync, rounds):
@@ -62,7 +62,7 @@ def test_program_with_a_checkpoint_resumes_after_a_kill(ray_cluster, tmp_path):
         assert steps_after_kill(program, tmp_path, 13, "checkpoint", cluster=cluster) == list(range(10, 20))
 
 
-def test_workers_of_ray_train_train(ray_cluster, capsys):
+def test_ray_train_example_converges(ray_cluster, capsys):
     pytest.importorskip("pyarrow")
     run_example("ray_train")
     assert_trained(capsys.readouterr().out.splitlines())

@@ -1,4 +1,4 @@
-"""Whoever dies: what was accepted is in one take, or named in one error and then in one take, and nobody hangs."""
+"""If any process dies, each accepted gradient is either taken once or reported lost once, and no call hangs."""
 
 import os
 from types import SimpleNamespace
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
 @pytest.fixture(params=[pytest.param("shard", marks=pytest.mark.representative), "coordinator"])
 def strike(request, ray_cluster, actors):
-    """Kill a shard or the coordinator of an accumulator; Ray starts another one."""
+    """Return a function that kills a shard or the coordinator of an accumulator, and waits for the restart."""
 
     def kill(acc):
         coordinator, shards = actors(acc)
@@ -34,7 +34,7 @@ def offer(acc, worker, sequence, **options):
     return acc.apply_grad([worker, 50], [[1.0], [10.0**sequence]], worker=worker, sequence=sequence, **options)
 
 
-def hear(call, *arguments, **options):
+def error_of(call, *arguments, **options):
     """Return the UnavailableError that a call raises."""
     with pytest.raises(gq.UnavailableError) as caught:
         call(*arguments, **options)
@@ -42,7 +42,7 @@ def hear(call, *arguments, **options):
 
 
 @pytest.mark.one_case
-def test_waiting_take_ends_and_each_worker_hears_what_to_send_again(make, strike):
+def test_restart_fails_a_waiting_take_and_tells_each_worker_what_to_resend(make, strike):
     acc = make()
     take = Call(acc.take_grad, 3)
     wait_for_waiters(acc, 1)
@@ -50,8 +50,8 @@ def test_waiting_take_ends_and_each_worker_hears_what_to_send_again(make, strike
     assert offer(acc, 2, 0)
     strike(acc)
     assert isinstance(take.error(), gq.UnavailableError)
-    assert hear(acc.last_sequence, 1).resend == ((1, 0),)
-    assert hear(offer, acc, 2, 1).resend == ((2, 0),)
+    assert error_of(acc.last_sequence, 1).resend == ((1, 0),)
+    assert error_of(offer, acc, 2, 1).resend == ((2, 0),)
     assert acc.num_accumulated() == 0
     for worker, sequence in ((1, 0), (2, 0), (2, 1)):
         assert offer(acc, worker, sequence)
@@ -62,7 +62,7 @@ def test_waiting_take_ends_and_each_worker_hears_what_to_send_again(make, strike
 @pytest.mark.parametrize(
     "strike", ["shard", pytest.param("coordinator", marks=pytest.mark.representative)], indirect=True
 )
-def test_marks_roll_back_to_the_last_delivered_take(make, strike):
+def test_sequence_numbers_roll_back_to_the_last_delivered_take(make, strike):
     acc = make()
     acc.set_global_step(5)
     assert offer(acc, 1, 0, local_step=5)
@@ -70,7 +70,7 @@ def test_marks_roll_back_to_the_last_delivered_take(make, strike):
     acc.publish()
     assert offer(acc, 1, 1, local_step=6)
     strike(acc)
-    assert hear(acc.last_sequence, 1).resend == ((1, 1),)
+    assert error_of(acc.last_sequence, 1).resend == ((1, 1),)
     assert acc.last_sequence(1) == 0
     assert (acc.global_step, acc.published_step) == (6, 6)
     assert offer(acc, 1, 0).status is gq.ApplyStatus.DUPLICATE
@@ -79,7 +79,7 @@ def test_marks_roll_back_to_the_last_delivered_take(make, strike):
 
 
 @pytest.mark.one_case
-def test_detached_round_that_did_not_arrive_is_aborted_and_its_step_comes_back(make, strike):
+def test_undelivered_round_is_aborted_and_its_step_is_rolled_back(make, strike):
     acc = make()
     assert offer(acc, 1, 0)
 
@@ -87,15 +87,15 @@ def test_detached_round_that_did_not_arrive_is_aborted_and_its_step_comes_back(m
         strike(acc)
         return merged
 
-    hear(acc._target.take, 1, None, False, cut_off)
+    error_of(acc._target.take, 1, None, False, cut_off)
     assert acc.global_step == 0
-    assert hear(acc.last_sequence, 1).resend == ((1, 0),)
+    assert error_of(acc.last_sequence, 1).resend == ((1, 0),)
     assert offer(acc, 1, 0)
     assert_rows(acc.take_grad(1, timeout=30), [1, 50], [1, 1])
 
 
 @pytest.mark.one_case
-def test_worker_that_waits_for_the_next_step_hears_it_too(make, strike, run_thread):
+def test_wait_published_reports_lost_gradients_after_a_restart(make, strike, run_thread):
     acc = make()
 
     def work():
@@ -116,11 +116,11 @@ def test_gradients_without_a_sequence_are_counted_in_the_error(make, strike):
     acc.take_grad(1)
     acc.apply_grad([1], [[1.0]], local_step=None)
     strike(acc)
-    assert hear(acc.apply_grad, [1], [[1.0]], local_step=None).num_lost == 1
+    assert error_of(acc.apply_grad, [1], [[1.0]], local_step=None).num_lost == 1
 
 
 @pytest.mark.one_case
-def test_aborted_round_loses_nothing_of_those_who_had_nothing_in_it(make, strike):
+def test_restart_raises_nothing_for_a_worker_without_pending_gradients(make, strike):
     acc = make()
     assert offer(acc, 1, 0)
     acc.take_grad(1)
@@ -129,7 +129,7 @@ def test_aborted_round_loses_nothing_of_those_who_had_nothing_in_it(make, strike
     assert_rows(acc.take_grad(1, timeout=30), [1, 50], [1, 10])
 
 
-def test_process_that_dies_before_its_offer_leaves_nothing(ray_cluster, make, actors):
+def test_shards_free_the_rows_of_a_process_that_dies_mid_apply(ray_cluster, make, actors):
     acc = make()
     _, shards = actors(acc)
 
@@ -156,13 +156,13 @@ def test_process_that_dies_before_its_offer_leaves_nothing(ray_cluster, make, ac
     assert acc.num_accumulated() == 0
 
 
-def test_what_a_process_had_submitted_outlives_it(ray_cluster, make):
+def test_accepted_gradient_outlives_the_process_that_applied_it(ray_cluster, make):
     acc = make()
 
     @ray_cluster.remote(num_cpus=0)
     class Worker:
         def offer(self, acc):
-            rows = np.arange(64 * 1024, dtype=np.float64).reshape(-1, 1)  # in Ray's shared memory, which it owns
+            rows = np.arange(64 * 1024, dtype=np.float64).reshape(-1, 1)  # This process owns their shared memory.
             acc.apply_grad(np.arange(64 * 1024) % 100, rows)
 
         def die(self):
@@ -199,13 +199,13 @@ def test_taker_that_dies_loses_no_round(ray_cluster, make):
     assert acc.global_step == 1
 
 
-def test_taker_that_dies_with_its_result_does_not_leave_it_to_the_next(ray_cluster, make):
+def test_delivered_round_is_not_taken_again_after_its_taker_dies(ray_cluster, make):
     acc = make()
     assert offer(acc, 1, 0)
 
     @ray_cluster.remote(num_cpus=0)
     class Taker:
-        def take(self, acc):  # in its main thread: until it takes again it might still give the round back
+        def take(self, acc):  # The main thread may still give the round back until its next take.
             return acc.take_grad(1).num_gradients, acc._target._client.token
 
         def die(self):
@@ -226,7 +226,7 @@ def test_taker_that_dies_with_its_result_does_not_leave_it_to_the_next(ray_clust
 
 
 @pytest.mark.one_case
-def test_who_takes_the_place_of_a_dead_worker_hears_what_that_had_submitted(ray_cluster, make, strike):
+def test_replacement_worker_is_told_about_its_predecessors_lost_gradients(ray_cluster, make, strike):
     acc = make()
 
     @ray_cluster.remote(num_cpus=0)
@@ -241,16 +241,16 @@ def test_who_takes_the_place_of_a_dead_worker_hears_what_that_had_submitted(ray_
     worker = Worker.remote()
     ray_cluster.get(worker.work.remote(acc))
     worker.die.remote()
-    assert acc.last_sequence(1) == 1  # whether the death has been noticed or not
+    assert acc.last_sequence(1) == 1  # This holds whether or not the death has been noticed.
     strike(acc)
-    assert hear(offer, acc, 1, 2).resend == ((1, 0), (1, 1))
+    assert error_of(offer, acc, 1, 2).resend == ((1, 0), (1, 1))
     assert acc.last_sequence(1) == -1
     for sequence in range(3):
         assert offer(acc, 1, sequence)
     assert_rows(acc.take_grad(3, timeout=30), [1, 50], [3, 111])
 
 
-def test_round_continues_for_who_is_silent_when_another_closes_after_a_restart(ray_cluster, make, actors, name):
+def test_idle_handle_stays_usable_when_another_closes_after_a_restart(ray_cluster, make, actors, name):
     acc = make()
     coordinator, _ = actors(acc)
     client = acc._target._client
@@ -268,19 +268,19 @@ def test_round_continues_for_who_is_silent_when_another_closes_after_a_restart(r
 
 @pytest.mark.usefixtures("pooled")
 @pytest.mark.parametrize("who", ["worker", "taker"])
-def test_shard_that_does_not_know_the_incarnation_aborts_the_round(ray_cluster, make, who):
+def test_shard_with_a_different_incarnation_aborts_the_round(ray_cluster, make, who):
     acc = make()
     assert offer(acc, 1, 0)
     client = acc._target._client
     later = CommittedState(None).record()[0]._replace(incarnation=client.incarnation + 1)
-    ray_cluster.get(client.shards[0].begin.remote(later))  # as if it had been restarted unseen
+    ray_cluster.get(client.shards[0].begin.remote(later))  # Simulate an unnoticed restart.
     if who == "taker":
-        hear(acc.take_grad, 1)
-    assert hear(acc.apply_grad, list(range(100)), np.ones((100, 1)), worker=1, sequence=1).resend == ((1, 0),)
+        error_of(acc.take_grad, 1)
+    assert error_of(acc.apply_grad, list(range(100)), np.ones((100, 1)), worker=1, sequence=1).resend == ((1, 0),)
 
 
 @pytest.mark.usefixtures("pooled")
-def test_take_that_was_given_up_before_it_came_takes_nothing(make):
+def test_take_abandoned_before_it_arrives_takes_nothing(make):
     acc = make()
     assert offer(acc, 1, 0)
     client = acc._target._client
@@ -291,7 +291,7 @@ def test_take_that_was_given_up_before_it_came_takes_nothing(make):
     assert acc.num_accumulated() == 1
 
 
-def test_take_ends_when_the_workers_left_cannot_satisfy_it(ray_cluster, make):
+def test_take_raises_when_too_few_workers_remain(ray_cluster, make):
     acc = make(expected_workers=2, max_per_worker=1)
 
     @ray_cluster.remote(num_cpus=0)
@@ -313,13 +313,13 @@ def test_take_ends_when_the_workers_left_cannot_satisfy_it(ray_cluster, make):
 
 
 @pytest.mark.usefixtures("pooled")
-def test_actor_that_fails_in_itself_is_an_error_and_no_wait_without_end(make):
+def test_internal_actor_error_raises_instead_of_hanging(make):
     acc = make()
     with pytest.raises(gq.GradQuorumError, match="AttributeError"):
-        acc._target.control(SimpleNamespace(is_idempotent=True))  # which has no `run`
+        acc._target.control(SimpleNamespace(is_idempotent=True))  # This operation has no `run` method.
 
 
-def test_worker_that_has_left_with_its_task_stays_away_when_a_shard_dies(ray_cluster, make, actors):
+def test_finished_worker_does_not_rejoin_when_a_shard_dies(ray_cluster, make, actors):
     acc = make(expected_workers=2, max_per_worker=1)
 
     @ray_cluster.remote(num_cpus=0)

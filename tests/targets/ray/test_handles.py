@@ -1,4 +1,4 @@
-"""Handles go into tasks and actors, results are the local ones, and closing leaves nothing behind."""
+"""Handles can be passed to tasks and actors, results match the local target, and closing frees everything."""
 
 import pickle
 import threading
@@ -20,7 +20,7 @@ def names(ray):
     return [actor["name"] for actor in list_named_actors(all_namespaces=True) if "gradquorum:ray-" in actor["name"]]
 
 
-def test_handle_in_tasks_and_actors_is_one_on_the_same_round(ray_cluster, make):
+def test_handles_in_tasks_and_actors_share_one_accumulator(ray_cluster, make):
     acc = make()
 
     @ray_cluster.remote(num_cpus=0)
@@ -40,7 +40,7 @@ def test_handle_in_tasks_and_actors_is_one_on_the_same_round(ray_cluster, make):
 
 
 class Dropped:
-    """Stands for a session of which a handle is dropped."""
+    """A fake session with a dropped handle."""
 
     usable = True
 
@@ -57,7 +57,7 @@ class Dropped:
 
 @pytest.mark.usefixtures("pooled")
 @pytest.mark.parametrize("error", [SystemExit(0), gq.UnavailableError("gone"), gq.ClosedError("closed")], ids=repr)
-def test_dropped_handles_are_closed_although_ray_was_shut_down_during_an_earlier_one(make, error):
+def test_dropped_handle_is_closed_even_if_closing_an_earlier_one_failed(make, error):
     make()
     first, second = Dropped(error), Dropped()
     for dropped in (first, second):
@@ -67,13 +67,13 @@ def test_dropped_handles_are_closed_although_ray_was_shut_down_during_an_earlier
 
 
 @pytest.mark.usefixtures("pooled")
-def test_name_is_free_for_another_spec_as_soon_as_its_last_handle_was_dropped(name):
+def test_name_is_reusable_as_soon_as_its_last_handle_is_dropped(name):
     acc = gq.SparseConditionalAccumulator("float32", (100, 1), name, target="ray")
     acc.apply_grad([1], [[1.0]])
     gate = threading.Event()
     busy = Dropped(gate=gate)
     session.drop(busy, 0)
-    assert busy.closed.wait(TIMEOUT)  # who closes dropped handles is busy now
+    assert busy.closed.wait(TIMEOUT)  # The thread that closes dropped handles is now blocked.
     del acc
     with gq.SparseConditionalAccumulator("float64", (100, 1), name, target="ray") as again:
         assert again.num_accumulated() == 0
@@ -89,7 +89,7 @@ def test_attach_by_name_finds_the_spec_and_another_spec_is_rejected(make, name):
 
 
 @pytest.mark.usefixtures("pooled")
-def test_round_that_cannot_be_reached_is_unavailable(make, name, monkeypatch):
+def test_attach_to_an_unreachable_accumulator_raises_unavailable(make, name, monkeypatch):
     make()
 
     def fail(self, spec, deadline):
@@ -127,7 +127,7 @@ def test_close_of_the_last_handle_removes_all_actors(ray_cluster, make):
     wait_until(lambda: not names(ray_cluster), "the end of all actors")
 
 
-def test_round_ends_with_its_last_holder_although_a_process_lives_that_has_closed_it(ray_cluster, make):
+def test_accumulator_ends_with_its_last_holder_while_a_former_holder_lives(ray_cluster, make):
     @ray_cluster.remote(num_cpus=0)
     class Holder:
         def hold(self, acc):
@@ -152,7 +152,7 @@ def test_round_ends_with_its_last_holder_although_a_process_lives_that_has_close
 
 
 @pytest.mark.usefixtures("pooled")
-def test_detached_round_outlives_its_last_handle(name):
+def test_detached_accumulator_outlives_its_last_handle(name):
     acc = gq.SparseConditionalAccumulator("float64", (100, 1), name, target=Target(lifetime="detached"))
     acc.apply_grad([1], [[1.0]])
     assert acc.close() == 0
@@ -164,14 +164,14 @@ def test_detached_round_outlives_its_last_handle(name):
 
 
 @pytest.mark.usefixtures("ray_cluster")
-def test_another_failure_to_open_is_not_reported_as_a_missing_round(name, monkeypatch):
+def test_unrelated_attach_error_is_not_reported_as_a_missing_accumulator(name, monkeypatch):
     monkeypatch.setattr(session, "find_coordinator", {}.__getitem__)
     with pytest.raises(KeyError, match=name):
         gq.attach(name, "ray")
 
 
 @pytest.mark.usefixtures("pooled")
-def test_nothing_stays_on_the_shards_when_it_was_delivered_dropped_or_discarded(ray_cluster, make, actors):
+def test_shards_free_delivered_rejected_and_discarded_gradients(ray_cluster, make, actors):
     acc = make()
     _, shards = actors(acc)
 
@@ -180,24 +180,24 @@ def test_nothing_stays_on_the_shards_when_it_was_delivered_dropped_or_discarded(
 
     acc.apply_grad([1, 2, 3], [[1.0]] * 3, worker=1, sequence=0)
     assert held() > 0
-    acc.apply_grad([1, 2, 3], [[1.0]] * 3, worker=1, sequence=0)  # a duplicate
+    acc.apply_grad([1, 2, 3], [[1.0]] * 3, worker=1, sequence=0)  # This is a duplicate.
     acc.take_grad(1)
-    acc.apply_grad([1, 2, 3], [[1.0]] * 3, local_step=-1, worker=1, sequence=1)  # stale
+    acc.apply_grad([1, 2, 3], [[1.0]] * 3, local_step=-1, worker=1, sequence=1)  # This is stale.
     acc.apply_grad([1], [[1.0]], local_step=None)
     assert acc.discard() == 1
     acc.apply_grad([], np.zeros((0, 1)), local_step=None)
     acc.take_grad(1)
-    acc.num_accumulated()  # the last take may be given back until here
+    acc.num_accumulated()  # Until this call, the last take could be given back.
     wait_until(lambda: (acc.num_undelivered, held()) == (0, 0), "empty shards")
 
 
 @pytest.mark.usefixtures("pooled")
-def test_same_ids_again_and_again_are_merged_on_the_shards(ray_cluster, make, actors):
+def test_repeated_ids_are_compacted_on_the_shards(ray_cluster, make, actors):
     acc = make(row=(64,))
     _, shards = actors(acc)
     rows = np.ones((100, 64))
     with Pipeline(acc) as pipeline:
-        for _ in range(200):  # of 50 kB: a shard would hold 200 parts of them
+        for _ in range(200):  # Without compaction, each shard would hold a part of all 200 gradients of 50 kB.
             pipeline.submit_apply(np.arange(100), rows, local_step=None)
     wait_until(lambda: max([look_into(shard, lambda self: len(self._held)) for shard in shards]) < 60, "merged logs")
     result = acc.take_grad(200, timeout=TIMEOUT)
@@ -205,7 +205,7 @@ def test_same_ids_again_and_again_are_merged_on_the_shards(ray_cluster, make, ac
 
 
 def gradients(rng):
-    """Yield worker, sequence and a gradient with repeats, of which rows the sums depend on the order."""
+    """Yield worker, sequence, ids and values. Ids repeat, and the sums depend on the order of addition."""
     for sequence in range(3):
         for worker in range(5):
             ids = rng.integers(0, 60, 40)
@@ -214,7 +214,7 @@ def gradients(rng):
 
 @pytest.mark.usefixtures("pooled")
 @pytest.mark.parametrize("dtype", ["float32", "float16"])
-def test_order_by_worker_gives_bitwise_identical_results_on_any_number_of_shards(ray_cluster, name, dtype):
+def test_order_by_worker_is_bitwise_identical_on_any_number_of_shards(ray_cluster, name, dtype):
     options = {"order": "worker", "reduction_type": "MEAN_BY_WEIGHT"}
     results = []
     for num_shards in (0, 1, 2, 4):
@@ -255,12 +255,12 @@ def test_bounds_put_ranges_of_ids_on_shards(ray_cluster, name, actors):
         {"num_shards": 2, "bounds": []},
     ],
 )
-def test_target_rejects_what_cannot_be(arguments):
+def test_target_rejects_invalid_arguments(arguments):
     with pytest.raises(gq.InvalidArgumentError):
         Target(**arguments)
 
 
-def test_processes_forget_rounds_that_are_over(ray_cluster):
+def test_sessions_of_closed_accumulators_are_evicted(ray_cluster):
     for _ in range(2):
         acc = gq.SparseConditionalAccumulator("float32", target="ray")
         acc.close()

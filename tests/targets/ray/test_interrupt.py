@@ -1,4 +1,4 @@
-"""Ctrl-C during an apply: a gradient that has not been judged does not count, and the error says if it may."""
+"""Ctrl-C during an apply withdraws a pending gradient. If the gradient may have counted, the error says so."""
 
 import os
 import signal
@@ -23,7 +23,7 @@ def wait_for_held(acc, number):
     wait_until(lambda: num_held(acc) == number, f"{number} on shards")
 
 
-def test_ctrl_c_while_an_apply_waits_for_room_withdraws_its_gradient(make):
+def test_ctrl_c_during_a_blocked_apply_withdraws_its_gradient(make):
     acc = make(max_bytes=20, on_full="block")
     acc.apply_grad(*ROW)
 
@@ -37,7 +37,7 @@ def test_ctrl_c_while_an_apply_waits_for_room_withdraws_its_gradient(make):
     interrupting.result()
     assert not hasattr(caught.value, "__notes__")
     assert num_blocked(acc) == 0
-    # Once the coordinator has no use for its rows any more, the next call has the shards let go of them.
+    # Once the coordinator has released the gradient, the next call makes the shards free its rows.
     wait_until(lambda: acc.num_accumulated() == num_held(acc) == 1, "1 on shards")
     assert acc.take_grad(1, timeout=TIMEOUT).num_gradients == 1
     assert acc.num_accumulated() == 0
@@ -62,13 +62,13 @@ def test_ctrl_c_before_a_gradient_is_submitted_leaves_nothing_on_the_shards(make
     ("interrupts", "note"),
     [(1, "the gradient was already processed: ACCEPTED"), (2, "whether the gradient counts is not known")],
 )
-def test_ctrl_c_after_a_gradient_was_accepted_or_rejected_says_so(make, monkeypatch, interrupts, note):
+def test_ctrl_c_after_submission_adds_the_outcome_as_a_note(make, monkeypatch, interrupts, note):
     acc = make()
     wait, left = Client.wait, [interrupts]
 
     def interrupted(self, call, timeout=None):
         answer = wait(self, call, timeout)
-        if left[0] and threading.current_thread() is threading.main_thread():  # not the one that releases handles
+        if left[0] and threading.current_thread() is threading.main_thread():  # Skip the release thread.
             left[0] -= 1
             raise KeyboardInterrupt
         return answer

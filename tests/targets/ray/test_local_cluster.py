@@ -1,4 +1,4 @@
-"""The clusters that this project starts talk to nothing but this machine, and leave the user's home alone."""
+"""The clusters that this project starts use only loopback, and write nothing to the user's home folder."""
 
 import ipaddress
 import json
@@ -12,7 +12,7 @@ import pytest
 
 ROOT = Path(__file__).parents[3]
 
-# Every Python process of the cluster loads this. It stops what would leave the machine, and writes it down.
+# Every Python process of the cluster loads this script. It blocks and logs any traffic that would leave the machine.
 WATCH = """
 import os, socket, sys
 
@@ -57,7 +57,7 @@ with local_cluster(num_cpus=1, object_store_memory=100 << 20):
 
 
 @pytest.mark.ray
-def test_cluster_stays_on_loopback_asks_nobody_and_leaves_the_home_folder_empty(tmp_path):
+def test_cluster_stays_on_loopback_sends_no_telemetry_and_leaves_home_empty(tmp_path):
     home, log = tmp_path / "home", tmp_path / "log"
     home.mkdir()
     (tmp_path / "sitecustomize.py").write_text(WATCH)
@@ -69,7 +69,7 @@ def test_cluster_stays_on_loopback_asks_nobody_and_leaves_the_home_folder_empty(
     assert addresses
     assert [address for address in addresses if not address.is_loopback] == []
     assert seen == {"nodes": ["127.0.0.1"], "reports": False, "changed": []}
-    assert "dashboard.py" in log.read_text()  # the process that would ask was watched
+    assert "dashboard.py" in log.read_text()  # The hook ran in the process that would send telemetry.
     assert "left the machine" not in log.read_text()
     assert list(home.iterdir()) == []
 
@@ -80,4 +80,4 @@ def test_nothing_else_starts_a_cluster():
     found = {file.name for file in files if starts.search(file.read_text()) and file != Path(__file__)}
     starts_confined = {"local_cluster.py", "chaos.py", "pool_on_raylets.py"}
     only_joins = {"status.py", "resuming.py", "test_connections.py"}
-    assert found == {*starts_confined, *only_joins, "cluster.py"}  # the last is for a program that has not connected
+    assert found == {*starts_confined, *only_joins, "cluster.py"}  # cluster.py serves programs that have not connected.

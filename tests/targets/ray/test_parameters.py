@@ -1,4 +1,4 @@
-"""What only `Parameters` on Ray have: shards, makers that come and go, and actors that die (docs/targets.md#ray)."""
+"""Ray-specific behavior of `Parameters`: sharding, chiefs that attach and leave, and actor failures."""
 
 import collections
 import gc
@@ -51,7 +51,7 @@ def train(target, run_thread, num_steps, *, dtype="float32", load=None, save=Non
 @pytest.mark.parametrize(
     "shards", [Target(1), Target(2), Target(4), Target(2, bounds=[11])], ids=["1", "2", "4", "range"]
 )
-def test_result_is_bitwise_identical_to_one_process_and_to_a_server_across_saves(server, run_thread, tmp_path, shards):
+def test_result_is_bitwise_identical_on_all_targets_and_across_saves(server, run_thread, tmp_path, shards):
     expected = train("local", run_thread, 12).tobytes()
     assert train(server.address, run_thread, 12).tobytes() == expected
     assert train(shards, run_thread, 12).tobytes() == expected
@@ -62,7 +62,7 @@ def test_result_is_bitwise_identical_to_one_process_and_to_a_server_across_saves
 
 
 @pytest.mark.usefixtures("pooled")
-def test_max_norm_is_that_of_all_shards(run_thread):
+def test_max_norm_uses_the_norm_over_all_shards(run_thread):
     expected = train("local", run_thread, 8, dtype="float64", max_norm=0.05)
     assert np.abs(expected - train("local", run_thread, 8, dtype="float64")).max() > 1e-3
     got = train(Target(4), run_thread, 8, dtype="float64", max_norm=0.05)
@@ -71,7 +71,7 @@ def test_max_norm_is_that_of_all_shards(run_thread):
 
 @pytest.mark.usefixtures("pooled")
 @pytest.mark.parametrize("target", ["local", Target(2), Target(3)], ids=["local", "2", "3"])
-def test_format_1_written_by_shards_loads_whole(target):
+def test_format_1_checkpoint_written_by_shards_loads(target):
     with test_checkpoints.trained(0, target=target, seed=9) as params, params._group:
         params.load(GOLDEN)
         assert test_checkpoints.future_of(params) == test_checkpoints.future_of(test_checkpoints.trained(3))
@@ -79,7 +79,7 @@ def test_format_1_written_by_shards_loads_whole(target):
 
 @pytest.mark.usefixtures("pooled")
 @pytest.mark.parametrize("num_shards", [1, 2, 3])
-def test_format_2_loads_whole_on_any_shards(num_shards):
+def test_format_2_checkpoint_loads_on_any_number_of_shards(num_shards):
     test_keyed_checkpoints.check_golden(target=Target(num_shards))
 
 
@@ -105,14 +105,14 @@ def step(params, times=1):
         params.update(1, timeout=TIMEOUT)
 
 
-def test_whole_tables_travel_in_pieces(group, monkeypatch):
+def test_whole_tables_are_transferred_in_chunks(group, monkeypatch):
     monkeypatch.setattr(reader, "_PIECE_BYTES", 32)
     with gq.Parameters(group, SGD(), init={"emb": np.arange(6.0)[:, None]}) as params:
         params.assign("emb", [5, 1, 2, 5, 0], [[-1.0], [-2.0], [-3.0], [-4.0], [-5.0]])
         assert params.export("emb").ravel().tolist() == [-5, -2, -3, 3, 4, -4]
 
 
-def test_step_of_a_worker_and_of_the_chief_makes_no_other_calls_than_these(group, monkeypatch):
+def test_training_step_makes_only_the_expected_actor_calls(group, monkeypatch):
     made, submit = collections.Counter(), calls.Caller.submit
 
     def counting(self, method, *arguments):
@@ -141,7 +141,7 @@ def test_one_large_gradient_leaves_the_coordinator_idle(pooled):
         assert not look_into(coordinator, lambda self: vars(self).pop("was_busy", None))
 
 
-def test_update_that_ctrl_c_interrupts_is_made_whole_and_close_saves_it(group, tmp_path, monkeypatch):
+def test_interrupted_update_completes_and_close_saves_it(group, tmp_path, monkeypatch):
     def get_and_interrupt(*arguments, get=calls.Caller.get):
         monkeypatch.undo()
         get(*arguments)
@@ -174,14 +174,14 @@ def test_second_parameters_attach_and_the_tables_last_until_both_have_closed(gro
         assert (third.step, third.export("emb").tolist()) == (2, [[0]] * 6)
 
 
-def test_tables_of_a_maker_that_is_dropped_wait_for_the_next(group):
+def test_tables_survive_when_their_creator_is_garbage_collected(group):
     step(gq.Parameters(group, SGD(1.0)))
     gc.collect()
     with gq.Parameters(group, SGD()) as params:
         assert params.export("bias").tolist() == [-1]
 
 
-def test_chief_that_attaches_continues_saving_to_the_folder_of_its_run(group, tmp_path):
+def test_attached_chief_keeps_saving_to_the_same_folder(group, tmp_path):
     first = gq.Parameters(group, SGD(1.0), checkpoint=tmp_path, checkpoint_every=2)
     step(first, 3)
     del first
@@ -190,7 +190,7 @@ def test_chief_that_attaches_continues_saving_to_the_folder_of_its_run(group, tm
     assert gq.Parameters(gq.AccumulatorGroup(MEMBERS), SGD(), checkpoint=tmp_path).step == 3
 
 
-def test_lookup_in_pieces_begins_again_after_a_load(group, tmp_path, monkeypatch):
+def test_chunked_lookup_restarts_after_a_load(group, tmp_path, monkeypatch):
     def fetch(*arguments, calls=itertools.count(), real=reader.ShardReader._fetch):  # noqa: B008
         if next(calls) == 2:
             params.load(tmp_path)
@@ -205,7 +205,7 @@ def test_lookup_in_pieces_begins_again_after_a_load(group, tmp_path, monkeypatch
         assert (rows.step, rows["emb"].tolist()) == (0, [[0]] * 6)
 
 
-def test_save_in_another_thread_is_of_one_step(group, run_thread, tmp_path):
+def test_save_during_concurrent_updates_is_a_consistent_snapshot(group, run_thread, tmp_path):
     with gq.Parameters(group, SGD(1.0)) as params:
         steps = run_thread(step, params, 40)
         for number in range(5):
@@ -228,7 +228,7 @@ def test_damaged_checkpoint_is_rejected_before_any_shard_loads(group, tmp_path):
         assert (params.step, params.export("emb").tolist()) == (2, [[-2]] * 6)
 
 
-def test_folder_that_the_shards_do_not_share_is_rejected_and_keeps_its_checkpoint(group, tmp_path, monkeypatch):
+def test_save_to_an_unshared_folder_raises_and_keeps_the_old_checkpoint(group, tmp_path, monkeypatch):
     ours, theirs = tmp_path / "ours", tmp_path / "theirs"
     with gq.Parameters(group, SGD()) as params:
         params.save(ours)
@@ -241,7 +241,7 @@ def test_folder_that_the_shards_do_not_share_is_rejected_and_keeps_its_checkpoin
     assert test_checkpoints.files_in(ours) == before
 
 
-def test_automatic_folder_that_only_the_chief_has_is_rejected_with_that_reason(group, tmp_path, monkeypatch):
+def test_autosave_raises_if_the_shards_cannot_reach_the_folder(group, tmp_path, monkeypatch):
     with gq.Parameters(group, SGD(), checkpoint=tmp_path, checkpoint_every=5) as params, monkeypatch.context() as patch:
         ask = params._store._maker.ask
         patch.setattr(params._store._maker, "ask", lambda method, *_: ask(method, str(tmp_path / "absent")))
@@ -250,7 +250,7 @@ def test_automatic_folder_that_only_the_chief_has_is_rejected_with_that_reason(g
 
 
 def lose_tables(group):
-    """Let the next update fail half-way on one shard."""
+    """Make the next update fail partway on one shard."""
 
     def fail_once(shard):
         def fail(*arguments):
@@ -274,7 +274,7 @@ def test_rollback_never_loads_the_checkpoint_of_another_run(group, tmp_path):
         assert params.export("bias").tolist() == [9]
 
 
-def test_update_that_fails_on_a_shard_takes_all_back_and_lookups_continue(group, tmp_path):
+def test_failed_shard_update_rolls_back_and_lookups_still_work(group, tmp_path):
     with gq.Parameters(group, SGD(1.0), checkpoint=tmp_path) as params:
         step(params)
         lose_tables(group)
@@ -284,7 +284,7 @@ def test_update_that_fails_on_a_shard_takes_all_back_and_lookups_continue(group,
         assert params.lookup({"emb": range(6)}, timeout=TIMEOUT)["emb"].tolist() == [[0]] * 6
 
 
-def test_update_that_waits_while_its_parameters_are_closed_does_not_bring_them_back(group, run_thread, tmp_path):
+def test_waiting_update_raises_if_its_parameters_are_closed(group, run_thread, tmp_path):
     params = gq.Parameters(group, SGD(), checkpoint=tmp_path, checkpoint_every=100)
     step(params)
     update = run_thread(params.update, 1)
@@ -312,28 +312,28 @@ def test_signal_handler_can_save_during_an_export(group, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("restarted", [0, 1])
-def test_parameters_that_are_lost_stay_so_when_another_shard_is_restarted(restarted):
+def test_lost_parameters_stay_lost_when_another_shard_restarts(restarted):
     binding, statuses = Binding(), [TableStatus(is_bound=True, is_recoverable=True)] * 2
     statuses[restarted] = TableStatus()
     binding.learn(statuses)
     assert binding.is_lost and binding.status.is_recoverable
 
 
-def test_update_is_not_reported_as_made_if_all_shards_have_died():
+def test_update_is_not_reported_as_done_if_all_shards_died():
     binding = Binding()
     binding.learn([TableStatus(is_bound=True, version=Version(b"", 1, True), last_update=((b"", 0), None))])
     binding.learn([TableStatus()])
     assert binding.is_lost and binding.status.last_update is None
 
 
-# With actors of their own
+# Tests that start their own actors
 
 
 def have_ended(names):
     return all(find_actor(name) is None for name in names)
 
 
-def test_shards_outlive_their_group_for_its_parameters_only_and_its_name_is_free(ray_cluster, name, tmp_path):
+def test_shards_outlive_their_group_until_the_parameters_are_closed(ray_cluster, name, tmp_path):
     group = gq.AccumulatorGroup(MEMBERS, name, target="ray")
     params = gq.Parameters(group, SGD(1.0))
     handle, shards = pickle.loads(pickle.dumps(params)), params._store._placement.shard_names
@@ -353,7 +353,7 @@ def test_shards_outlive_their_group_for_its_parameters_only_and_its_name_is_free
     wait_until(lambda: not [one for one in ray_cluster.util.list_named_actors(True) if one["name"].startswith(ours)])
 
 
-def test_dead_shard_takes_all_back_to_the_checkpoint_or_every_call_says_so(
+def test_dead_shard_causes_a_rollback_or_every_call_raises_without_a_checkpoint(
     ray_cluster, name, actors, run_thread, tmp_path
 ):
     group = gq.AccumulatorGroup(MEMBERS, name, target=Target(2))
@@ -393,7 +393,7 @@ def test_dead_shard_takes_all_back_to_the_checkpoint_or_every_call_says_so(
         assert (group.global_step, handle.export("emb").tolist()) == (2, [[-2]] * 6)
 
 
-def test_close_that_cannot_save_for_a_dead_shard_says_so_and_ends_the_others(ray_cluster, name, tmp_path):
+def test_close_with_a_dead_shard_raises_and_stops_the_other_shards(ray_cluster, name, tmp_path):
     with gq.AccumulatorGroup(MEMBERS, name, target=Target(2)) as group:
         params = gq.Parameters(group, SGD(), checkpoint=tmp_path)
         step(params)
@@ -405,7 +405,7 @@ def test_close_that_cannot_save_for_a_dead_shard_says_so_and_ends_the_others(ray
     wait_until(lambda: have_ended(names))
 
 
-def test_durable_round_keeps_its_gradients_for_the_parameters_over_a_restart(ray_cluster, name, actors, tmp_path):
+def test_durable_group_keeps_its_gradients_for_an_update_across_a_restart(ray_cluster, name, actors, tmp_path):
     group = gq.AccumulatorGroup(MEMBERS, name, target=Target(durability="checkpoint", folder=tmp_path))
     coordinator, _ = actors(group)
     with gq.Parameters(group, SGD(1.0)) as params:

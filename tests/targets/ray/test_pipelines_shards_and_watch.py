@@ -1,4 +1,4 @@
-"""What only Ray has: pipelines, results that stay in parts, workers watched by their calls."""
+"""Features that only Ray has: `Pipeline`, `take_shards` and `watch`."""
 
 import gc
 import os
@@ -37,7 +37,7 @@ def test_pipeline_counts_each_gradient_once_and_copies_it(make):
 
 
 @pytest.mark.usefixtures("pooled")
-def test_pipeline_of_a_closed_accumulator_rejects_and_leaves_nothing_on_the_shards(ray_cluster, make, name):
+def test_pipeline_of_a_closed_accumulator_raises_and_leaves_the_shards_empty(ray_cluster, make, name):
     acc = make()
     closing = gq.attach(acc._target.shared_name, acc._target.address)
     pipeline = gqr.Pipeline(closing)
@@ -50,7 +50,7 @@ def test_pipeline_of_a_closed_accumulator_rejects_and_leaves_nothing_on_the_shar
 
 
 @pytest.mark.usefixtures("pooled")
-def test_pipeline_that_is_dropped_sends_what_was_submitted_and_ends_its_thread(make):
+def test_dropped_pipeline_sends_its_pending_gradients_and_stops_its_thread(make):
     acc = make()
     pipeline = gqr.Pipeline(acc)
     thread = pipeline._target._thread
@@ -66,7 +66,7 @@ def test_pipeline_that_is_dropped_sends_what_was_submitted_and_ends_its_thread(m
 @pytest.mark.usefixtures("pooled")
 def test_pipeline_waits_when_too_many_are_in_flight(make):
     acc = make(max_bytes=100, on_full="block")
-    rows = [1, 2, 3, 4, 5], np.ones((5, 1))  # 80 bytes: there is room for one such gradient
+    rows = [1, 2, 3, 4, 5], np.ones((5, 1))  # This is 80 bytes, so only one such gradient fits.
     assert acc.apply_grad(*rows)
     with gqr.Pipeline(acc, 1) as pipeline:
         second = pipeline.submit_apply(*rows, local_step=None)
@@ -80,7 +80,7 @@ def test_pipeline_waits_when_too_many_are_in_flight(make):
 
 
 @pytest.mark.usefixtures("pooled")
-def test_pipeline_of_a_group_and_errors_of_the_round_come_by_the_future(ray_cluster, name):
+def test_pipeline_supports_groups_and_reports_errors_through_futures(ray_cluster, name):
     members = {"emb": gq.SparseSpec("float32", (None, None)), "bias": gq.DenseSpec("float32", (2,))}
     with gq.AccumulatorGroup(members, name, target=gqr.Target(2)) as group, gqr.Pipeline(group) as pipeline:
         good = pipeline.submit_apply({"emb": ([3], [[1.0, 2.0]]), "bias": [1.0, 1.0]})
@@ -92,14 +92,14 @@ def test_pipeline_of_a_group_and_errors_of_the_round_come_by_the_future(ray_clus
         np.testing.assert_array_equal(taken["bias"], [1, 1])
 
 
-def test_pipeline_names_what_an_aborted_round_lost_once(ray_cluster, make, actors):
+def test_pipeline_reports_the_losses_of_an_aborted_round_once(ray_cluster, make, actors):
     acc = make()
     coordinator, _ = actors(acc)
     with gqr.Pipeline(acc, 4) as pipeline:
         first = [pipeline.submit_apply([1], [[1.0]], worker=1, sequence=sequence) for sequence in range(3)]
         assert all(future.result(TIMEOUT) for future in first)
         process = look_into(coordinator, lambda self: os.getpid())
-        ray_cluster.kill(coordinator, no_restart=False)  # which returns before it is dead
+        ray_cluster.kill(coordinator, no_restart=False)  # This returns before the actor has died.
         wait_until(lambda: not os.path.exists(f"/proc/{process}"), "its death")
         second = [pipeline.submit_apply([1], [[1.0]], worker=1, sequence=sequence) for sequence in (3, 4)]
         errors = [future.exception(2 * TIMEOUT) for future in second]
@@ -113,7 +113,7 @@ def test_pipeline_names_what_an_aborted_round_lost_once(ray_cluster, make, actor
 
 
 @pytest.mark.usefixtures("pooled")
-def test_take_shards_leaves_each_part_by_itself(ray_cluster, make):
+def test_take_shards_returns_sorted_parts_that_match_a_whole_take(ray_cluster, make):
     acc = make(3)
     rng = np.random.default_rng(0)
     for worker in range(3):
@@ -151,7 +151,7 @@ def test_error_of_a_watched_worker_reaches_the_waiting_take(ray_cluster, make, h
     assert ("3 raised ValueError: no data" if how == "raises" else "3 raised ") in str(error)
 
 
-def test_watching_what_is_no_call_is_rejected_and_nobody_has_joined(ray_cluster, make):
+def test_watch_rejects_a_non_object_ref_and_registers_no_worker(ray_cluster, make):
     acc = make(expected_workers=2, max_per_worker=1)
     with pytest.raises(gq.InvalidArgumentError, match=r"calls\['b'\]: expected a ray.ObjectRef, got 'x'"):
         gqr.watch(acc, {"a": ray_cluster.put(1), "b": "x"})
@@ -168,7 +168,7 @@ def test_waiting_takes_do_not_block_applies(make):
     assert sorted(take.result().step for take in takes) == list(range(20))
 
 
-def test_only_accumulators_on_ray_have_these():
+def test_ray_only_functions_reject_a_local_accumulator():
     with gq.SparseConditionalAccumulator("float32") as acc:
         for call in (gqr.Pipeline, lambda acc: gqr.take_shards(acc, 1), lambda acc: gqr.watch(acc, {})):
             with pytest.raises(gq.InvalidArgumentError, match="on Ray"):
@@ -202,14 +202,14 @@ def test_second_ctrl_c_while_a_round_is_given_back_loses_nothing(make, monkeypat
 
 
 @pytest.mark.parametrize("form", ["take", "future"])
-def test_round_that_was_decided_before_the_last_close_arrives_anyway(make, monkeypatch, form):
+def test_round_completed_before_the_last_close_is_still_delivered(make, monkeypatch, form):
     acc = make()
     acc.apply_grad([1], [[1.0]])
     deliver, discarded = Taker._deliver, []
 
     def close_and_deliver(self, take):
         discarded.append(acc.close())
-        time.sleep(5 * actor._END_SECONDS)  # nobody else waits: the actors may go, but for us
+        time.sleep(5 * actor._END_SECONDS)  # Only this take keeps the actors alive now.
         return deliver(self, take)
 
     monkeypatch.setattr(Taker, "_deliver", close_and_deliver)
@@ -219,7 +219,7 @@ def test_round_that_was_decided_before_the_last_close_arrives_anyway(make, monke
 
 
 @pytest.mark.usefixtures("pooled")
-def test_pipeline_keeps_the_handle_of_an_accumulator_that_nobody_else_refers_to(make, name):
+def test_pipeline_keeps_its_accumulator_alive(make, name):
     acc = make()
     attached = gq.attach(name, "ray")
     handle = weakref.ref(attached._target)

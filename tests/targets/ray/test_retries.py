@@ -23,7 +23,7 @@ SPEC = RoundSpec("sparse", {"": gq.SparseSpec("float64", (100, 1), "SUM")}, Opti
 
 @pytest.fixture
 def ray(monkeypatch):
-    """Ray's module as after a shutdown, on which `init` fails the test."""
+    """Return the `ray` module as it is after a shutdown. Calling `init` fails the test."""
     ray = pytest.importorskip("ray")
     monkeypatch.setattr(ray, "init", lambda *_, **__: pytest.fail("ray.init was called"))
     monkeypatch.setattr(ray, "is_initialized", lambda: False)
@@ -34,7 +34,7 @@ def ray(monkeypatch):
 
 @pytest.fixture
 def client(ray):
-    """A session whose calls start Ray, as those to real actors do."""
+    """Return a session whose calls start Ray, as calls to real actors do."""
     method = SimpleNamespace(remote=lambda *_: ray.init())
     client = object.__new__(session.Client)
     client.coordinator = SimpleNamespace(withdraw=method, deliver=method, close=method)
@@ -57,7 +57,7 @@ def test_waits_after_a_shutdown_do_not_start_ray(ray, client):
 
 
 @pytest.mark.parametrize("was_connected", [True, False], ids=["lost", "too late"])
-def test_call_that_ray_was_shut_down_under_is_unavailable_in_any_thread(ray, client, monkeypatch, was_connected):
+def test_shutdown_during_a_call_raises_unavailable_in_any_thread(ray, client, monkeypatch, was_connected):
     def shut_down():
         monkeypatch.setattr(ray, "is_initialized", lambda: False)
         return Future()
@@ -70,7 +70,7 @@ def test_call_that_ray_was_shut_down_under_is_unavailable_in_any_thread(ray, cli
             get()
 
 
-def test_call_that_a_shutdown_did_not_wait_for_is_unavailable_and_does_not_start_ray(ray, monkeypatch):
+def test_call_that_races_with_a_shutdown_raises_and_does_not_start_ray(ray, monkeypatch):
     answers = iter([True])
     thread = threading.current_thread()
     monkeypatch.setattr(ray, "is_initialized", lambda: threading.current_thread() is thread and next(answers, False))
@@ -87,7 +87,7 @@ def test_calls_after_a_shutdown_do_not_start_ray(client):
             call()
 
 
-def test_constructor_starts_no_threads_while_it_waits_for_a_coordinator_that_never_comes_back(ray, monkeypatch):
+def test_constructor_starts_no_threads_while_it_retries_a_dead_coordinator(ray, monkeypatch):
     calls, started = [], []
 
     def remote(*_):
@@ -115,7 +115,7 @@ def test_constructor_starts_no_threads_while_it_waits_for_a_coordinator_that_nev
     assert started == []
 
 
-def test_target_that_was_pickled_without_a_start_timeout_gets_the_default(monkeypatch):
+def test_target_pickled_without_a_start_timeout_gets_the_default(monkeypatch):
     _, state = Target(3).__getstate__()
     del state["start_timeout"]
     monkeypatch.setattr(Target, "__getstate__", lambda self: (None, state))

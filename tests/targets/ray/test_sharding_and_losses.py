@@ -1,4 +1,4 @@
-"""What of the Ray target needs no Ray: splitting, joining and losses."""
+"""The parts of the Ray target that run without Ray: splitting, joining, and tracking lost gradients."""
 
 import asyncio
 import sys
@@ -26,7 +26,7 @@ from tests.support import TIMEOUT
 
 
 @pytest.mark.parametrize("bounds", [None, (100, 5000)])
-def test_join_of_a_split_gives_the_same_rows_in_arrays_of_its_own(bounds):
+def test_join_of_a_split_returns_the_same_rows_in_new_arrays(bounds):
     rng = np.random.default_rng(0)
     ids = np.unique(rng.integers(0, 2**62, 1000) % 10**4)
     values = rng.normal(size=(len(ids), 3))
@@ -57,7 +57,7 @@ ROWS = {
 }
 
 
-def test_rows_arrive_as_they_were_packed():
+def test_rows_survive_packing_and_unpacking():
     dense = Part(None, (2, 2), (np.full((2, 2), 7.0),))
     items = [(i, {0: part, 1: dense}) for i, part in enumerate(ROWS.values())]
     items.append((9, {1: Part(None, (0, 4), ())}))
@@ -85,7 +85,7 @@ def note(in_flight, worker, sequence, answer, incarnation=1, thread=7):
 
 
 def lost(in_flight, worker):
-    """Return what is reported of a worker, nothing if nothing is."""
+    """Return the sequence numbers that are reported as lost for a worker, or an empty list."""
     try:
         in_flight.report("it died", worker)
     except gq.UnavailableError as error:
@@ -100,7 +100,7 @@ def marks_of(*sequences):
     return marks
 
 
-def test_losses_are_what_was_accepted_and_not_delivered_each_named_once():
+def test_accepted_but_undelivered_gradients_are_reported_lost_once():
     in_flight = InFlight()
     for sequence in range(3):
         note(in_flight, "a", sequence, judged(marks=marks_of(0)))
@@ -111,11 +111,11 @@ def test_losses_are_what_was_accepted_and_not_delivered_each_named_once():
     assert in_flight.has_unreported("a") and not in_flight.has_unreported("c")
     assert lost(in_flight, "a") == [1]
     assert lost(in_flight, "a") == []
-    in_flight.report("it died", None)  # this is no thread that has offered anything
+    in_flight.report("it died", None)  # This thread has submitted nothing, so no error is raised.
     assert lost(in_flight, "b") == [5]
 
 
-def test_losses_without_a_sequence_are_counted_until_their_round_was_delivered():
+def test_gradients_without_a_sequence_count_as_lost_unless_delivered():
     in_flight = InFlight()
     for serial, watermark in ((0, 0), (0, 0), (1, 1), (2, 1)):
         in_flight.note(ApplyOptions(0), judged(serial=serial, watermark=watermark), 7, 1)
@@ -125,7 +125,7 @@ def test_losses_without_a_sequence_are_counted_until_their_round_was_delivered()
     assert (caught.value.num_lost, caught.value.resend) == (1, ())
 
 
-def test_receipt_that_comes_after_the_end_of_its_incarnation_is_lost_unless_delivered():
+def test_gradient_with_a_receipt_from_an_ended_incarnation_is_lost_unless_delivered():
     in_flight = InFlight()
     in_flight.void(1, resumed(watermark=3, a=marks_of(0)))
     for sequence in (0, 1):
@@ -140,7 +140,7 @@ def test_receipt_that_comes_after_the_end_of_its_incarnation_is_lost_unless_deli
     assert lost(in_flight, "a") == [2]
 
 
-def test_what_lies_below_the_window_of_the_marks_is_lost_unless_its_round_was_delivered():
+def test_gradient_below_the_dedup_window_is_lost_unless_delivered():
     in_flight = InFlight()
     note(in_flight, "a", 1, judged(serial=3))
     note(in_flight, "a", 2, judged(serial=4))
@@ -149,21 +149,21 @@ def test_what_lies_below_the_window_of_the_marks_is_lost_unless_its_round_was_de
     assert lost(in_flight, "a") == [2, 3]
 
 
-def test_who_takes_over_hears_of_what_was_accepted_before():
+def test_take_over_reports_the_lost_gradients_of_the_previous_worker():
     in_flight = InFlight()
     in_flight.take_over("a", WorkerProgress(4, {3: 0, 4: 0}, 1), 7)
     note(in_flight, "a", 5, judged(marks=marks_of(3)))
     in_flight.void(1, resumed(a=marks_of(3)))
     assert lost(in_flight, "a") == [4, 5]
-    in_flight.take_over("a", WorkerProgress(9, {8: 0, 9: 0}, 1), 7)  # an answer that the end has overtaken
+    in_flight.take_over("a", WorkerProgress(9, {8: 0, 9: 0}, 1), 7)  # This reply is from an ended incarnation.
     assert lost(in_flight, "a") == [8, 9]
 
 
-def test_gradient_that_a_finalizer_submits_while_another_is_noted_is_not_forgotten():
+def test_gradient_submitted_by_a_finalizer_during_note_is_tracked():
     in_flight = InFlight()
 
     class Interrupted:
-        """What a shard says of a gradient: while it is looked at, a finalizer offers another one."""
+        """A reply that simulates a finalizer: reading `marks` submits another gradient."""
 
         receipt, serial, watermark = judged().receipt, 0, 0
 
@@ -177,7 +177,7 @@ def test_gradient_that_a_finalizer_submits_while_another_is_noted_is_not_forgott
     assert lost(in_flight, "a") == [5, 6]
 
 
-def test_nothing_is_lost_of_a_round_that_is_kept():
+def test_durable_accumulator_reports_no_losses():
     in_flight = InFlight()
     note(in_flight, 1, 0, judged())
     in_flight.void(1, resumed()._replace(is_durable=True))
@@ -193,7 +193,7 @@ def sequences_in(marks):
     return {} if marks is None else {i for i in range(marks.highest + 1) if marks.status_of(i) is not None}
 
 
-def test_committed_state_tells_of_a_delivery_once_it_is_recorded_and_final():
+def test_committed_state_reports_a_delivery_once_it_is_recorded_and_final():
     committed = CommittedState(None)
     committed.commit(accepted("a", 0, 1), 0, (b"taker", 1), is_final=False)
     committed.commit(accepted("a", 2), 1, None, is_final=True)
@@ -212,7 +212,7 @@ def test_committed_state_tells_of_a_delivery_once_it_is_recorded_and_final():
     assert not committed.revert((b"taker", 1))
 
 
-def test_committed_state_takes_back_one_delivery_and_keeps_those_after_it():
+def test_committed_state_reverts_one_delivery_and_keeps_later_ones():
     committed = CommittedState(None)
     for take, sequence in enumerate((0, 200, 201)):
         committed.commit(accepted("a", sequence), take, (b"taker", take), is_final=take != 1)
@@ -224,7 +224,7 @@ def test_committed_state_takes_back_one_delivery_and_keeps_those_after_it():
     assert (committed.final_marks("a"), committed.final_marks("b")) == (marks_of(0, 201), marks_of(0))
 
 
-def test_committed_state_lets_nobody_take_back_what_is_long_past():
+def test_committed_state_cannot_revert_old_deliveries():
     committed = CommittedState(None)
     for take in range(200):
         committed.commit(accepted("a", take), take, (b"taker", take), is_final=False)
@@ -234,7 +234,7 @@ def test_committed_state_lets_nobody_take_back_what_is_long_past():
     assert committed.revert((b"taker", 199))
 
 
-def test_round_whose_shards_do_not_come_back_is_an_error_and_no_wait_without_end():
+def test_recovery_times_out_if_the_shards_never_restart():
     async def wait():
         recovery = Recovery(None, (), None, None, {}, None)
         await recovery.ready(0.0)
@@ -266,7 +266,7 @@ def test_pipeline_continues_when_a_callback_exits_its_thread():
     target.close()
 
 
-def test_file_of_a_round_belongs_to_one_job_until_that_ends(tmp_path):
+def test_checkpoint_file_is_locked_by_one_job_at_a_time(tmp_path):
     pytest.importorskip("safetensors")
     first, second = (checkpoints.CheckpointFile(str(tmp_path), "emb") for _ in range(2))
     assert first.load(0) is None
@@ -280,7 +280,7 @@ def test_file_of_a_round_belongs_to_one_job_until_that_ends(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_round_named_like_a_file_of_parameters_leaves_that_alone(tmp_path):
+def test_accumulator_named_manifest_does_not_overwrite_a_parameters_checkpoint(tmp_path):
     group = gq.AccumulatorGroup({"emb": gq.SparseSpec("float32", (10, 1))})
     with group, gq.Parameters(group, gq.optim.SGD()) as params:
         params.save(tmp_path)
@@ -294,7 +294,7 @@ def test_round_named_like_a_file_of_parameters_leaves_that_alone(tmp_path):
     assert {file.name: file.read_bytes() for file in tmp_path.iterdir()} == saved
 
 
-def test_file_that_no_round_on_ray_has_left_is_rejected(tmp_path):
+def test_checkpoint_file_not_written_on_ray_is_rejected(tmp_path):
     pytest.importorskip("safetensors")
     with gq.SparseConditionalAccumulator("float32") as acc:
         acc.save(tmp_path / "emb.safetensors")

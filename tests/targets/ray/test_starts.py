@@ -1,4 +1,4 @@
-"""A round has actors of its own, a start that fails leaves none, and no constructor waits without a limit."""
+"""Each accumulator has its own actors, a failed start leaves none behind, and no constructor waits forever."""
 
 import os
 import pickle
@@ -23,7 +23,7 @@ def sparse(name, reduction_type="SUM", **target):
 
 
 def named(ray, name):
-    """Return the actors of the rounds of that name, the coordinator first."""
+    """Return the actors of the accumulators with this name, with the coordinator first."""
     listed = ray.util.list_named_actors(all_namespaces=True)
     return sorted((one for one in listed if one["name"].split(":")[1:2] == [name]), key=lambda one: one["name"])
 
@@ -34,7 +34,7 @@ def check_mean(acc):
     assert_rows(acc.take_grad(2, timeout=TIMEOUT), [1], [3])
 
 
-def test_folder_that_cannot_be_made_is_rejected_and_the_next_round_has_its_own_spec(ray_cluster, name):
+def test_uncreatable_folder_is_rejected_and_the_name_stays_free(ray_cluster, name):
     with pytest.raises(gq.InvalidArgumentError, match="folder: the directory cannot be created"):
         sparse(name, durability="checkpoint", folder=f"{__file__}/below")
     assert named(ray_cluster, name) == []
@@ -42,13 +42,13 @@ def test_folder_that_cannot_be_made_is_rejected_and_the_next_round_has_its_own_s
         check_mean(acc)
 
 
-def test_resources_that_ray_rejects_are_an_invalid_argument(ray_cluster, name):
+def test_invalid_ray_resources_raise_invalid_argument(ray_cluster, name):
     with pytest.raises(gq.InvalidArgumentError, match="resources: expected num_cpus"):
         sparse(name, resources={"CPU": 1})
     assert named(ray_cluster, name) == []
 
 
-def test_shards_end_with_a_killed_coordinator_and_a_round_with_a_killed_shard(ray_cluster, name):
+def test_killing_the_coordinator_or_a_shard_for_good_ends_all_actors(ray_cluster, name):
     killed = sparse(name, lifetime="detached")
     ray_cluster.kill(killed._target._client.coordinator)
     with sparse(name, "MEAN") as acc:
@@ -62,15 +62,15 @@ def test_shards_end_with_a_killed_coordinator_and_a_round_with_a_killed_shard(ra
         wait_until(lambda: not named(ray_cluster, name), "the end of the coordinator")
 
 
-def test_shards_that_cannot_be_placed_are_named_and_removed_when_the_time_is_up(ray_cluster, name, monkeypatch):
+def test_unschedulable_shards_are_reported_and_removed_on_timeout(ray_cluster, name, monkeypatch):
     making = Call(sparse, name, num_shards=2, resources={"nowhere": 1}, start_timeout=3600)
     wait_until(lambda: len(named(ray_cluster, name)) == 3, "the request for the shards")
     before = named(ray_cluster, name)
-    ray_cluster.kill(ray_cluster.get_actor(**before[0]))  # its shards, which never ran, go with the next coordinator
+    ray_cluster.kill(ray_cluster.get_actor(**before[0]))  # The next coordinator removes the pending shards.
     wait_until(lambda: len(now := named(ray_cluster, name)) == 3 and before[1] not in now, "the second request")
     with pytest.raises(gq.UnavailableError, match=r"shards \[0, 1\], each of which requires \{'nowhere': 1\}"):
         gq.attach(name, Target(start_timeout=0.5))
-    assert len(named(ray_cluster, name)) == 3  # the first constructor is still waiting
+    assert len(named(ray_cluster, name)) == 3  # The first constructor is still waiting.
 
     for module in (clock, calls, session):
         monkeypatch.setattr(module, "monotonic", lambda: time.monotonic() + 3600)
@@ -78,7 +78,7 @@ def test_shards_that_cannot_be_placed_are_named_and_removed_when_the_time_is_up(
     assert named(ray_cluster, name) == []
 
 
-def test_round_outlives_the_placement_group_of_its_creator_and_a_frozen_one_is_left_as_it_is(ray_cluster, name):
+def test_accumulator_survives_placement_group_removal_and_a_timed_out_attach(ray_cluster, name):
     from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
     @ray_cluster.remote(num_cpus=1)

@@ -1,4 +1,4 @@
-"""A handle attaches while Ray unpickles it, which Ray does under a lock, and in threads that its own calls need."""
+"""A handle attaches while Ray unpickles it. Ray holds a lock then, and may use a thread that its own calls need."""
 
 import os
 import signal
@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
 @pytest.fixture
 def holder(ray_cluster):
-    """An actor that keeps the accumulators it is given."""
+    """Return an actor that keeps the accumulator passed to it."""
 
     class Holder:
         def keep(self, acc):
@@ -27,7 +27,7 @@ def holder(ray_cluster):
     ray_cluster.kill(actor)
 
 
-def test_handle_arrives_as_an_argument_while_the_coordinator_dies(ray_cluster, make, holder):
+def test_handle_can_be_passed_as_an_argument_while_the_coordinator_dies(ray_cluster, make, holder):
     class Killer:
         def __reduce__(self):
             return os.kill, (process, signal.SIGKILL)
@@ -41,20 +41,20 @@ def test_handle_arrives_as_an_argument_while_the_coordinator_dies(ray_cluster, m
     assert acc.num_accumulated() == 1
 
 
-def test_handle_is_fetched_by_another_thread_than_the_main_one(ray_cluster, make):
+def test_handle_can_be_fetched_outside_the_main_thread(ray_cluster, make):
     acc = make(1)
     assert Call(ray_cluster.get, ray_cluster.put(acc)).result().apply_grad([1], [[1.0]])
     assert acc.num_accumulated() == 1
 
 
-def test_handle_is_the_result_of_a_future(ray_cluster, make, holder):
+def test_handle_can_be_the_result_of_a_future(ray_cluster, make, holder):
     acc = make(1)
     returned = holder.__ray_call__.remote(lambda self, acc: acc, acc).future().result(TIMEOUT)
     assert returned.apply_grad([1], [[1.0]])
     assert acc.num_accumulated() == 1
 
 
-def test_handle_that_has_arrived_keeps_the_round_open_before_it_is_used(ray_cluster, make, holder, name):
+def test_unpickled_handle_keeps_the_accumulator_open_before_its_first_use(ray_cluster, make, holder, name):
     acc = make(1)
     ray_cluster.get(holder.keep.remote(acc), timeout=TIMEOUT)
     acc.close()

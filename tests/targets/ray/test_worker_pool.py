@@ -35,7 +35,9 @@ def train(target, num_workers, mark):
 
 
 @pytest.mark.parametrize(("num_cpus", "num_threads", "warns"), [(4, 1, True), (4, 4, False), (0, 1, False)])
-def test_cores_that_no_thread_uses_are_warned_of(ray_pool, monkeypatch, caplog, num_cpus, num_threads, warns):
+def test_pool_warns_about_reserved_cores_that_no_thread_uses(
+    ray_pool, monkeypatch, caplog, num_cpus, num_threads, warns
+):
     monkeypatch.setattr(ActorBackend, "start", lambda backend, worker: None)
     members = {"emb": gq.SparseSpec("float32", (50, 4), "SUM")}
     with ray_pool.used(), gq.AccumulatorGroup(members, target="ray", order="worker", max_per_worker=1) as group:
