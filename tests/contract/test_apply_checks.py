@@ -1,4 +1,4 @@
-"""What an apply refuses, in which order, with which words, and that nothing changes (docs/guarantees.md, "Checks")."""
+"""Validation in `apply_grad`: each check raises in order and changes nothing (docs/guarantees.md, "Checks")."""
 
 import itertools
 
@@ -11,7 +11,7 @@ from tests.support import accept, apply, assert_rows, column, unchanged
 
 F32 = np.float32
 
-# Row of the table -> the words, given an accumulator of shape (5, None) whose round has rows of 2.
+# The expected message of each check in the guide's table, for a shape of (5, None) and a round with rows of 2 elements.
 WORDS = {
     1: ["float64", "float32"],
     2: ["local_step must be scalar"],
@@ -29,7 +29,7 @@ IMPOSSIBLE = [{4, 5}, {4, 10}, {4, 11}, {6, 11}]
 
 
 def offer(acc, faults):
-    """Apply one gradient that fails the given rows of the table, and those only."""
+    """Apply one gradient that fails exactly the checks whose numbers are in `faults`."""
     indices = [-1 if 9 in faults else 0, 9 if 8 in faults else 1]
     if 3 in faults:
         indices = [indices]
@@ -45,7 +45,7 @@ def offer(acc, faults):
 
 @pytest.fixture
 def acc(make):
-    """An accumulator whose round holds one gradient with rows of 2."""
+    """An accumulator that holds one gradient with rows of 2 elements. Teardown verifies that gradient."""
     acc = make.sparse("float32", (5, None))
     accept(acc, [0, 1], np.array([[1, 2], [3, 4]], F32))
     yield acc
@@ -57,7 +57,7 @@ def acc(make):
 
 
 @pytest.mark.parametrize("row", WORDS)
-def test_check_failing_raises_with_its_words_and_changes_nothing(acc, row):
+def test_each_failed_check_raises_its_message_and_changes_nothing(acc, row):
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError) as caught:
         offer(acc, {row})
     assert isinstance(caught.value, ValueError)
@@ -69,20 +69,20 @@ PAIRS = [pair for pair in itertools.combinations(WORDS, 2) if set(pair) not in I
 
 
 @pytest.mark.parametrize("pair", PAIRS, ids=str)
-def test_checks_two_failing_the_first_of_the_table_is_reported(acc, pair):
+def test_first_failed_check_is_reported_when_two_fail(acc, pair):
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError) as caught:
         offer(acc, set(pair))
     for words in WORDS[pair[0]]:
         assert words in str(caught.value)
 
 
-def test_check_of_nothing_failing_accepts(make):
+def test_gradient_that_passes_all_checks_is_accepted(make):
     acc = make.sparse("float32", (5, None))
     offer(acc, set())
     assert acc.num_accumulated() == 1
 
 
-def test_check_1_says_which_cast_to_write(make):
+def test_dtype_mismatch_suggests_astype(make):
     acc = make.sparse("float32", (5, 1))
     with pytest.raises(gq.InvalidDTypeError, match=r"astype") as caught:
         acc.apply_grad([0], np.ones((1, 1), np.float64))
@@ -90,7 +90,7 @@ def test_check_1_says_which_cast_to_write(make):
 
 
 @pytest.mark.parametrize("dtype", ["float16", "float64", "int32", "uint64", "complex64", "bool"])
-def test_check_1_array_of_another_dtype_names_both(make, dtype):
+def test_dtype_mismatch_names_both_dtypes(make, dtype):
     acc = make.sparse("float32", (5, 1))
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError) as caught:
         acc.apply_grad([0], np.ones((1, 1), dtype))
@@ -101,7 +101,7 @@ def test_check_1_array_of_another_dtype_names_both(make, dtype):
 @pytest.mark.parametrize(
     "dtype", ["float16", "bfloat16", "float32", "float64", "complex64", "complex128", "int32", "int64"]
 )
-def test_check_1_arrays_of_no_other_dtype_are_taken_for_the_accumulator_s(make, dtype):
+def test_only_arrays_of_the_accumulator_dtype_are_accepted(make, dtype):
     acc = make.sparse(dtype, (5, 1), reduction_type="SUM")
     everything = [np.dtype(code) for code in np.typecodes["All"]] + [np.dtype(ml_dtypes.bfloat16), np.dtype("i4, f4")]
     taken = []
@@ -118,7 +118,7 @@ def test_check_1_arrays_of_no_other_dtype_are_taken_for_the_accumulator_s(make, 
 
 @pytest.mark.parametrize("grad_shape", [None, [5, 1]])
 @pytest.mark.parametrize("terms", [{"weight": 2.0}, {"sequence": 3}, {"timeout": -1}, {"worker": 1.5}])
-def test_gradient_is_checked_before_its_terms(make, grad_shape, terms):
+def test_gradient_is_validated_before_keyword_arguments(make, grad_shape, terms):
     acc = make.sparse("float32", (5, 1))
     with unchanged(acc), pytest.raises(gq.InvalidDTypeError, match="float64"):
         acc.apply_grad(np.array([0]), np.ones((1, 1)), grad_shape, **terms)
@@ -128,30 +128,30 @@ def test_gradient_is_checked_before_its_terms(make, grad_shape, terms):
         acc.apply_grad(np.array([0]), column(1), grad_shape, **terms)
 
 
-def test_check_5_zero_ids_with_rows_is_rejected(make):
+def test_values_without_ids_are_rejected(make):
     acc = make.sparse("float32", (5, 1))
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="Expected 0 non-empty input values, got 2"):
         acc.apply_grad([], column(1, 2))
 
 
 @pytest.mark.parametrize("grad_shape", [None, [5], [6, 2], [5, 9], [5, 2, 7]])
-def test_check_5_zero_ids_with_values_of_shape_0_is_checked_against_nothing_further(acc, grad_shape):
+def test_empty_gradient_with_1d_values_skips_shape_checks(acc, grad_shape):
     with_empty = acc.apply_grad([], np.zeros((0,), F32), grad_shape)
     assert with_empty.status is gq.ApplyStatus.ACCEPTED
     assert acc.num_accumulated() == 2
     taken = acc.take_grad(2, timeout=0)
     assert taken.num_gradients == 2
-    accept(acc, [0, 1], np.array([[1, 2], [3, 4]], F32))  # for the check at the end
+    accept(acc, [0, 1], np.array([[1, 2], [3, 4]], F32))  # The fixture expects this gradient at teardown.
 
 
-def test_check_5_zero_ids_with_values_of_shape_0_fixes_nothing_for_the_round(make):
+def test_empty_gradient_with_1d_values_does_not_set_the_row_shape(make):
     acc = make.sparse("float32", None)
     accept(acc, [], np.zeros((0,), F32))
     accept(acc, [3], np.ones((1, 2, 2), F32))
     assert acc.take_grad(2, timeout=0).values.shape == (1, 2, 2)
 
 
-def test_check_10_zero_ids_with_a_row_shape_is_checked_and_fixes_it(make):
+def test_empty_gradient_with_2d_values_sets_the_row_shape(make):
     acc = make.sparse("float32", None)
     accept(acc, [], np.zeros((0, 2), F32))
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="expected values dim 1 to be 2, got 3"):
@@ -159,36 +159,36 @@ def test_check_10_zero_ids_with_a_row_shape_is_checked_and_fixes_it(make):
 
 
 @pytest.mark.parametrize("grad_shape", [[5, 2], (5, 2), np.array([5, 2], np.int32), [-1, 2], [None, None], [5, 2, 9]])
-def test_check_6_grad_shape_that_fits_or_is_unknown_is_accepted(make, grad_shape):
+def test_matching_or_unknown_grad_shape_is_accepted(make, grad_shape):
     acc = make.sparse("float32", (5, 2))
     assert apply(acc, [0], np.ones((1, 2), F32), grad_shape=grad_shape)
 
 
-def test_check_6_grad_shape_empty_is_right_without_constraint(make):
+def test_empty_grad_shape_is_accepted_without_a_declared_shape(make):
     acc = make.sparse("float32", None)
     assert apply(acc, [0], np.ones((1,), F32), grad_shape=[])
 
 
-def test_check_6_grad_shape_empty_with_a_declared_shape_is_an_error(make):
+def test_empty_grad_shape_is_rejected_with_a_declared_shape(make):
     acc = make.sparse("float32", (5, 2))
     with pytest.raises(gq.InvalidArgumentError, match="expected shape rank at least 2, got 0"):
         apply(acc, [0], np.ones((1, 2), F32), grad_shape=[])
 
 
 @pytest.mark.parametrize("grad_shape", [[5.0, 2], [True, 2], [[5, 2]], "52", 5, [5, -2], [2**63, 2]])
-def test_check_6_grad_shape_that_is_no_vector_of_integers_is_an_error(make, grad_shape):
+def test_malformed_grad_shape_is_rejected(make, grad_shape):
     acc = make.sparse("float32", (5, 2))
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError):
         apply(acc, [0], np.ones((1, 2), F32), grad_shape=grad_shape)
 
 
-def test_check_7_each_dim_known_on_both_sides_is_compared(make):
+def test_grad_shape_is_compared_in_each_known_dim(make):
     acc = make.sparse("float32", (None, 2, 3))
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="expected shape dim 2 to be 3, got 4"):
         apply(acc, [0], np.ones((1, 2, 3), F32), grad_shape=[7, -1, 4])
 
 
-def test_check_8_limit_is_grad_shape_where_no_rows_are_declared(make):
+def test_grad_shape_bounds_the_ids_without_a_declared_shape(make):
     acc = make.sparse("float32", None)
     words = "index of slice 2 exceeded limits of shape; index is 6 exceeded 6"
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=words):
@@ -197,7 +197,7 @@ def test_check_8_limit_is_grad_shape_where_no_rows_are_declared(make):
         assert apply(acc, [6], [1.0], grad_shape=grad_shape)
 
 
-def test_check_9_negative_id_is_named_without_any_shape(make):
+def test_negative_id_is_reported_without_a_declared_shape(make):
     acc = make.sparse("float32", None)
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=r"index of slice 1 is negative.*-7"):
         apply(acc, [0, -7], [1.0, 2.0])
@@ -212,46 +212,46 @@ def test_check_9_negative_id_is_named_without_any_shape(make):
         ((5, 2), (1,), "expected values rank at least 2, got 1"),
     ],
 )
-def test_check_10_values_against_the_declared_shape(make, declared, offered, words):
+def test_values_must_match_the_declared_shape(make, declared, offered, words):
     acc = make.sparse("float32", declared)
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=f"Shape mismatch: {words}"):
         apply(acc, [0], np.ones(offered, F32))
 
 
-def test_check_10_rank_against_the_round(make):
+def test_values_must_match_the_rank_of_the_round(make):
     acc = make.sparse("float32", None)
     accept(acc, [0], np.ones((1, 2), F32))
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="expected values rank 2, got 3"):
         apply(acc, [0], np.ones((1, 2, 1), F32))
 
 
-def test_check_10_values_of_more_dims_than_declared_are_accepted(make):
+def test_values_with_more_dims_than_declared_are_accepted(make):
     acc = make.sparse("float32", (5,))
     assert apply(acc, [0], np.ones((1, 2, 3), F32))
 
 
-def test_check_10_round_is_forgotten_by_the_take(make):
+def test_take_resets_the_row_shape(make):
     acc = make.sparse("float32", None)
     accept(acc, [0], np.ones((1, 2), F32))
     acc.take_grad(1, timeout=0)
     assert apply(acc, [0], np.ones((1, 3), F32))
 
 
-def test_check_10_against_the_round_is_skipped_for_a_stale_gradient(make):
+def test_stale_gradient_need_not_match_the_row_shape_of_the_round(make):
     acc = make.sparse("float32", None)
     acc.set_global_step(3)
     accept(acc, [0], np.ones((1, 2), F32))
     assert apply(acc, [0], np.ones((1, 3), F32), local_step=2).status is gq.ApplyStatus.STALE
 
 
-def test_check_10_against_the_declared_shape_holds_for_a_stale_gradient(make):
+def test_stale_gradient_must_match_the_declared_shape(make):
     acc = make.sparse("float32", (5, 2))
     acc.set_global_step(3)
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="expected values dim 1 to be 2, got 3"):
         apply(acc, [0], np.ones((1, 3), F32), local_step=2)
 
 
-def test_check_11_compares_as_many_entries_as_both_have(make):
+def test_values_and_grad_shape_are_compared_in_their_common_dims(make):
     acc = make.sparse("float32", None)
     words = "Shape mismatch: expected values dim 2 to be 5, got 3"
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=words):
@@ -261,7 +261,7 @@ def test_check_11_compares_as_many_entries_as_both_have(make):
     assert apply(acc, [0], np.ones((1, 2, 3), F32), grad_shape=[9, -1, 3])
 
 
-def test_failed_apply_leaves_its_mark_unused(make):
+def test_failed_apply_does_not_consume_its_sequence_number(make):
     acc = make.sparse("float32", (5, 1))
     with pytest.raises(gq.InvalidArgumentError):
         apply(acc, [9], [1.0], worker="w", sequence=4)

@@ -1,4 +1,4 @@
-"""Arguments that look right, of which each was once taken wrongly."""
+"""Arguments whose types are easy to misinterpret."""
 
 import enum
 
@@ -11,7 +11,7 @@ from tests.support import accept, assert_rows, column, unchanged
 
 
 @pytest.mark.parametrize("indices", [[True, 5], [np.True_, 5], b"31", "31", bytearray(b"1")])
-def test_indices_with_a_bool_among_them_or_as_text_are_an_error(make, indices):
+def test_bool_or_string_indices_are_rejected(make, indices):
     acc = make.sparse("float32", (100, 1))
     with unchanged(acc), pytest.raises(gq.InvalidDTypeError):
         acc.apply_grad(indices, column(*range(len(indices))))
@@ -19,7 +19,7 @@ def test_indices_with_a_bool_among_them_or_as_text_are_an_error(make, indices):
 
 @pytest.mark.parametrize("nothing", [None, object(), {1}, {1: 2}, range, ...], ids=lambda none: type(none).__name__)
 @pytest.mark.parametrize("at", ["indices", "grad_values", "grad"])
-def test_what_is_no_array_at_all_is_an_error_that_says_what_it_is(make, at, nothing):
+def test_non_array_argument_raises_and_names_its_type(make, at, nothing):
     acc = make.dense("float32") if at == "grad" else make.sparse("float32")
     words = rf"^{at}: expected an array, a list or a scalar, got {type(nothing).__name__}$"
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=words):
@@ -30,13 +30,13 @@ def test_what_is_no_array_at_all_is_an_error_that_says_what_it_is(make, at, noth
 
 
 @pytest.mark.parametrize("slices", [(), ([0],), ([0], [[1.0]], (5, 1), 0), 3.0, "rows"], ids=repr)
-def test_what_are_no_slices_is_an_error_that_says_what_is_expected(acc, slices):
+def test_malformed_slices_raise_and_name_the_expected_types(acc, slices):
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="grad: expected IndexedSlices, a tuple"):
         acc.apply_indexed_slices_grad(slices)
 
 
 @pytest.mark.parametrize("shape", [{3, 2}, frozenset((2,)), {2: 3}, "32", iter((3, 2)), (1,) * 70, 5])
-def test_shape_that_is_no_vector_of_sizes_or_has_too_many_is_an_error(make, shape):
+def test_malformed_shape_or_too_many_dims_is_rejected(make, shape):
     with pytest.raises(gq.InvalidArgumentError):
         make.sparse("float32", shape)
 
@@ -48,27 +48,27 @@ def test_shape_that_is_no_vector_of_sizes_or_has_too_many_is_an_error(make, shap
         np.timedelta64(0, "ns"), np.timedelta64(0, "s"),
     ],
 )  # fmt: skip
-def test_timeout_that_is_no_number_of_seconds_is_an_error(make, timeout):
+def test_invalid_timeout_is_rejected(make, timeout):
     acc = make.sparse("float32")
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError):
         acc.take_grad(1, timeout=timeout)
 
 
-def test_timeout_beyond_all_numbers_waits_without_end(make):
+def test_timeout_beyond_the_float_range_is_accepted(make):
     acc = make.sparse("float32")
     accept(acc, [0], column(1))
     assert acc.take_grad(1, timeout=10**400).num_gradients == 1
 
 
 @pytest.mark.parametrize("exact", [np.array([]), 1, "yes", None])
-def test_exact_that_is_no_bool_is_an_error(make, exact):
+def test_non_bool_exact_is_rejected(make, exact):
     acc = make.sparse("float32", compact=False)
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError):
         acc.take_grad(1, timeout=0, exact=exact)
 
 
-def test_values_in_float64_are_rounded_once_to_bfloat16(make):
-    number = 1 + 2.0**-8 + 2.0**-40  # by way of float32 it would be a tie, and become 1
+def test_float64_values_are_rounded_once_to_bfloat16(make):
+    number = 1 + 2.0**-8 + 2.0**-40  # Rounding to float32 first would give a tie, and then 1.
     nearest = ml_dtypes.bfloat16(1 + 2.0**-7)
     sparse, dense = make.sparse("bfloat16"), make.dense("bfloat16")
     sparse.apply_grad([0], [[number]])
@@ -79,7 +79,7 @@ def test_values_in_float64_are_rounded_once_to_bfloat16(make):
 
 
 @pytest.mark.parametrize("names", ["ab", "ba"])
-def test_weight_is_rounded_for_each_member_of_a_group_by_itself(make, names):
+def test_weight_is_rounded_separately_for_each_group_member(make, names):
     dtypes = {"a": "float32", "b": "float64"}
     group = make.group({name: gq.DenseSpec(dtypes[name], (1,), "MEAN_BY_WEIGHT") for name in names})
     for value, weight in ((1.0, 0.1), (2.0, 0.3)):
@@ -89,14 +89,14 @@ def test_weight_is_rounded_for_each_member_of_a_group_by_itself(make, names):
         group.apply({name: [1.0] for name in names}, local_step=None, weight=1e-46)
 
 
-def test_parts_of_one_gradient_whose_shapes_contradict_each_other_are_an_error(make):
+def test_gradient_parts_with_conflicting_shapes_are_rejected(make):
     acc = make.sparse("float32")
     parts = [gq.IndexedSlices(column(1), [0], (5, 1)), gq.IndexedSlices(column(1), [0], (6, 1))]
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="expected shape dim 0 to be 5, got 6"):
         acc.apply_indexed_slices_grad(parts)
 
 
-def test_integers_come_out_as_the_very_dtype_that_numpy_calls_int64(make):
+def test_integer_results_use_the_canonical_int64_dtype(make):
     acc = make.sparse("int64", reduction_type="SUM")
     acc.apply_grad([3], np.array([[1]]))
     indices, values, shape = acc.take_grad(1, timeout=0)
@@ -108,7 +108,7 @@ class Word(str, enum.Enum):  # noqa: UP042 - the text of a StrEnum is its value
 
 
 @pytest.mark.parametrize("word", [Word, np.str_], ids=["enum", "numpy"])
-def test_words_are_the_same_whichever_kind_of_string_they_are(make, word):
+def test_str_subclasses_are_equivalent_to_plain_strings(make, word):
     made = [
         make.sparse("float32", shared_name="words", reduction_type=kind("MEAN"), order=kind("worker"), staleness=strict)
         for kind, strict in ((word, word("strict")), (str, "strict"))
@@ -118,7 +118,7 @@ def test_words_are_the_same_whichever_kind_of_string_they_are(make, word):
     assert made[1].take_grad(1, timeout=0).num_gradients == 1
 
 
-def test_take_behind_another_that_may_still_end_is_not_given_up(make):
+def test_queued_take_does_not_fail_while_the_take_ahead_can_be_cancelled(make):
     acc = make.sparse("float32", (5, 1), expected_workers=2, max_per_worker=1)
     b = acc.worker("b")
     with acc.worker("a") as a:
@@ -129,7 +129,7 @@ def test_take_behind_another_that_may_still_end_is_not_given_up(make):
     assert_rows(second.result(20), [0, 1], [1, 1])
 
 
-def test_rounds_never_lower_what_their_body_has_published(make):
+def test_rounds_never_lowers_a_step_published_by_the_loop_body(make):
     acc = make.sparse("float32", (5, 1))
     accept(acc, [0], [1.0])
     for _ in acc.rounds(1):
@@ -161,7 +161,7 @@ def test_rounds_never_lower_what_their_body_has_published(make):
         (lambda _, array: gq.Weighted(array, decay=0.5), "decay"),
     ],
 )  # fmt: skip
-def test_array_in_place_of_a_flag_or_a_name_is_an_error_that_names_the_argument(make, call, what, array):
+def test_array_passed_as_an_option_raises_and_names_the_argument(make, call, what, array):
     acc = make.sparse("float32")
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=f"^{what}: expected "):
         call(acc, array)

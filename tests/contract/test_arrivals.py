@@ -1,4 +1,4 @@
-"""Arrival times: what is recorded, what another quorum would have cost, and which one is suggested."""
+"""Arrival times: recording them, the wait for each quorum size, and the suggested quorum."""
 
 from fractions import Fraction
 
@@ -14,7 +14,7 @@ from tests.support import accept, accept_many, apply
 
 @pytest.fixture
 def clock(monkeypatch):
-    """A monotonic clock that stands still until it is told to move."""
+    """A monotonic clock that advances only when a test sets `now`."""
 
     class Clock:
         now = 100.0
@@ -29,7 +29,7 @@ def at(acc, clock, now, value=1.0, **options):
     return apply(acc, [0], [value], **options)
 
 
-def test_nothing_is_recorded_unless_somebody_asks(make):
+def test_arrivals_are_not_recorded_by_default(make):
     acc = make.sparse()
     accept(acc, [0], [1.0])
     acc.take_grad(1)
@@ -39,7 +39,7 @@ def test_nothing_is_recorded_unless_somebody_asks(make):
 
 
 @pytest.mark.no_ray
-def test_times_are_those_since_the_round_before_was_detached(make, clock):
+def test_arrival_times_are_measured_from_the_previous_take(make, clock):
     acc = make.sparse()
     acc.observe_arrivals()
     at(acc, clock, 101.0)
@@ -61,7 +61,7 @@ def waits(acc):
 
 
 @pytest.mark.no_ray
-def test_dropped_gradient_is_an_arrival_of_the_round_it_was_computed_for(make, clock):
+def test_stale_gradient_is_recorded_in_the_round_it_was_computed_for(make, clock):
     acc = make.sparse()
     acc.set_global_step(5)
     acc.observe_arrivals()
@@ -73,12 +73,12 @@ def test_dropped_gradient_is_an_arrival_of_the_round_it_was_computed_for(make, c
 
 @pytest.mark.no_ray
 @pytest.mark.parametrize("staleness", [Window(1), Weighted("inverse")], ids=repr)
-def test_late_gradient_that_counts_is_an_arrival_of_the_round_it_counts_in(make, clock, staleness):
+def test_accepted_late_gradient_is_recorded_in_the_round_it_joins(make, clock, staleness):
     acc = make.sparse(staleness=staleness)
     acc.observe_arrivals()
     at(acc, clock, 101.0, local_step=0)
     acc.take_grad(1)
-    at(acc, clock, 104.0, local_step=0)  # late, 3 s after this round has begun
+    at(acc, clock, 104.0, local_step=0)  # This late gradient arrives 3 s into the round.
     at(acc, clock, 106.0, local_step=1)
     acc.take_grad(2)
     assert waits(acc) == [2.0, 5.0]
@@ -86,7 +86,7 @@ def test_late_gradient_that_counts_is_an_arrival_of_the_round_it_counts_in(make,
 
 
 @pytest.mark.no_ray
-def test_deferred_gradient_is_there_when_the_round_that_it_joins_begins(make, clock):
+def test_deferred_gradient_is_recorded_at_the_start_of_its_round(make, clock):
     acc = make.sparse(staleness=Defer())
     acc.set_global_step(5)
     acc.observe_arrivals()
@@ -95,11 +95,11 @@ def test_deferred_gradient_is_there_when_the_round_that_it_joins_begins(make, cl
     acc.take_grad(1)
     at(acc, clock, 106.0, local_step=6)
     acc.take_grad(2)
-    assert waits(acc) == [1.0, 4.0]  # 2 and 0 s for the first, 4 s for the second
+    assert waits(acc) == [1.0, 4.0]  # The first gradients took 2 s and 0 s, and the second took 4 s.
 
 
 @pytest.mark.no_ray
-def test_what_an_exact_take_leaves_is_there_when_the_next_round_begins(make, clock):
+def test_gradient_left_by_an_exact_take_is_recorded_at_the_start_of_its_round(make, clock):
     acc = make.sparse(compact=False)
     acc.observe_arrivals()
     at(acc, clock, 102.0)
@@ -120,12 +120,12 @@ def test_open_round_is_not_reported_before_it_is_taken(make, clock):
 
 
 @pytest.mark.no_ray
-def test_what_is_not_kept_by_any_round_is_no_arrival(make, clock):
+def test_duplicate_rejected_and_skipped_gradients_are_not_recorded(make, clock):
     acc = make.sparse(max_per_worker=1, on_nonfinite="skip")
     acc.observe_arrivals()
     at(acc, clock, 101.0, worker="a", sequence=0)
     at(acc, clock, 102.0, worker="a", sequence=0)  # duplicate
-    at(acc, clock, 103.0, worker="a")  # refused
+    at(acc, clock, 103.0, worker="a")  # over max_per_worker
     at(acc, clock, 104.0, float("nan"), worker="b")  # skipped
     acc.take_grad(1)
     assert len(acc.arrivals().quorums) == 1
@@ -155,7 +155,7 @@ def test_only_the_last_rounds_are_kept(make, clock):
     assert (report.num_rounds, report.quorums[0].mean_wait, report.quorums[0].longest_wait) == (3, 8.0, 9.0)
 
 
-def test_memory_of_a_round_with_many_gradients_is_bounded(make):
+def test_recorded_arrivals_per_round_are_bounded(make):
     acc = make.sparse()
     acc.observe_arrivals()
     accept_many(acc, MOST_ARRIVALS + 5, [0], [1.0])
@@ -164,7 +164,7 @@ def test_memory_of_a_round_with_many_gradients_is_bounded(make):
 
 
 @pytest.mark.no_ray
-def test_recording_can_be_ended_and_begun_again(make, clock):
+def test_recording_can_be_stopped_and_restarted(make, clock):
     acc = make.sparse()
     for num_rounds in (256, None, 256):
         acc.observe_arrivals(num_rounds)
@@ -174,7 +174,7 @@ def test_recording_can_be_ended_and_begun_again(make, clock):
 
 
 @pytest.mark.no_ray
-def test_setting_the_step_begins_the_record_of_an_empty_round_again(make, clock):
+def test_set_global_step_restarts_the_recording_of_an_empty_round(make, clock):
     acc = make.sparse()
     acc.observe_arrivals()
     clock.now = 150.0
@@ -185,7 +185,7 @@ def test_setting_the_step_begins_the_record_of_an_empty_round_again(make, clock)
 
 
 @pytest.mark.no_ray
-def test_discarded_gradients_are_no_arrivals(make, clock):
+def test_discarded_gradients_are_not_recorded(make, clock):
     acc = make.sparse()
     acc.observe_arrivals()
     at(acc, clock, 150.0)
@@ -197,7 +197,7 @@ def test_discarded_gradients_are_no_arrivals(make, clock):
 
 @pytest.mark.no_ray
 @pytest.mark.parametrize("change", ["load_state_dict", "set_global_step"])
-def test_round_is_not_recorded_if_gradients_were_in_it_when_the_record_began_again(make, clock, change):
+def test_non_empty_round_is_not_recorded_after_a_load_or_a_step_change(make, clock, change):
     acc = make.sparse()
     acc.observe_arrivals()
     if change == "load_state_dict":
@@ -222,32 +222,32 @@ def test_bad_number_of_rounds_is_rejected(make, num_rounds):
 
 
 @pytest.mark.no_ray
-def test_group_suggests_too(make, clock):
+def test_group_suggests_num_required(make, clock):
     group = make.group({"a": gq.SparseSpec("float32"), "b": gq.DenseSpec("float32")})
     group.observe_arrivals()
     for now in (101.0, 101.5, 190.0):
         clock.now = now
         group.apply({"b": [1.0]})
     group.take(3)
-    assert group.suggest_num_required() == 2  # 1/1, 2/1.5, 3/90 gradients a second
+    assert group.suggest_num_required() == 2  # 1/1, 2/1.5 and 3/90 gradients per second
 
 
 @pytest.mark.parametrize(
     ("times", "gain", "expected"),
     [
-        ([[1.0, 1.1, 1.2, 9.0]], 1.0, 3),  # one straggler: a backup worker pays
-        ([[1.0, 1.0, 1.0, 1.0]], 1.0, 4),  # nobody is slow: wait for all
-        ([[1.0, 2.0, 3.0, 4.0]], 1.0, 4),  # all alike: the larger
-        ([[1.0, 2.0, 3.0, 4.0]], 0.5, 1),  # the same, if only the error of the mean counts
-        ([[1.0, 1.1], [1.0, 1.1], [1.0, 1.1, 1.1]], 1.0, 2),  # three came in a third of the rounds only
+        ([[1.0, 1.1, 1.2, 9.0]], 1.0, 3),  # With one straggler, a backup worker helps.
+        ([[1.0, 1.0, 1.0, 1.0]], 1.0, 4),  # If no worker is slow, wait for all.
+        ([[1.0, 2.0, 3.0, 4.0]], 1.0, 4),  # A tie goes to the larger quorum.
+        ([[1.0, 2.0, 3.0, 4.0]], 0.5, 1),  # The same times, if only the error of the mean matters.
+        ([[1.0, 1.1], [1.0, 1.1], [1.0, 1.1, 1.1]], 1.0, 2),  # Only a third of the rounds had three gradients.
         ([[1.0, 1.1], [1.0, 1.1, 1.1]], 1.0, 3),
     ],
 )
-def test_suggestion_maximises_progress_per_second(times, gain, expected):
+def test_suggestion_maximizes_progress_per_second(times, gain, expected):
     assert arrival_report(times).suggest_num_required(gain=gain) == expected
 
 
-def test_suggestion_is_the_argument_of_the_maximum_of_the_documented_formula():
+def test_suggestion_is_the_argmax_of_the_documented_formula():
     times = [[0.5, 0.9, 1.0, 2.0, 8.0], [0.4, 0.8, 1.4, 1.5, 2.5], [0.1, 0.2, 0.3, 4.0, 4.1]]
     for gain in (0.3, 0.7, 1.0):
         by_hand = {n: n**gain / (sum(one[n - 1] for one in times) / 3) for n in range(1, 6)}
@@ -255,7 +255,7 @@ def test_suggestion_is_the_argument_of_the_maximum_of_the_documented_formula():
 
 
 @pytest.mark.parametrize("gain", [np.float32(0.5), Fraction(1, 2), 0.5], ids=repr)
-def test_gain_is_any_real_number(gain):
+def test_gain_accepts_any_real_number_type(gain):
     report = arrival_report([[1.0, 1.1, 9.0]])
     assert report.suggest_num_required(gain=gain) == 2
 
@@ -266,7 +266,7 @@ def test_bad_gain_is_rejected(gain):
         arrival_report([[1.0]]).suggest_num_required(gain=gain)
 
 
-def test_closed_handle_reports_nothing(make):
+def test_arrival_methods_raise_after_close(make):
     acc = make.sparse()
     acc.close()
     for call in (acc.observe_arrivals, acc.arrivals, acc.suggest_num_required):

@@ -1,4 +1,4 @@
-"""Whoever gives `Parameters` a folder gets the training back, on every target (docs/checkpoints.md#parameters)."""
+"""`Parameters` saves to its folder and resumes from it, on every target (docs/checkpoints.md#parameters)."""
 
 import errno
 import gc
@@ -23,7 +23,7 @@ MEMBERS = {"emb": gq.SparseSpec("float64", (4, 1)), "bias": gq.DenseSpec("float6
 
 @pytest.fixture
 def start(make, tmp_path):
-    """Make `Parameters` on the folder of the test, and close them in the end."""
+    """A factory for `Parameters` that save to the test's folder and are closed at teardown."""
     made = []
 
     def start(optimizer=None, **options):
@@ -43,7 +43,7 @@ def train(params, num_steps, value=1.0):
 
 
 def elsewhere(folder, **options):
-    """Return the `Parameters` of another program."""
+    """Return `Parameters` that simulate another program."""
     return gq.Parameters(gq.AccumulatorGroup(MEMBERS), SGD(1.0), checkpoint=folder, **options)
 
 
@@ -53,14 +53,14 @@ def saved_step(folder):
 
 
 @pytest.mark.parametrize("read", [elsewhere, gq.load_tables])
-def test_parameters_that_are_dropped_are_saved_before_their_folder_is_read(make, tmp_path, late_saves, read):
+def test_garbage_collected_parameters_are_saved_before_the_folder_is_read(make, tmp_path, late_saves, read):
     train(gq.Parameters(make.group(MEMBERS), SGD(1.0), checkpoint=tmp_path), 3)
     gc.collect()
     with read(tmp_path) as params:
         assert (params.step, params.export("bias").tolist()) == (3, [-3])
 
 
-def test_dropped_parameters_do_not_bring_a_removed_folder_back(make, tmp_path):
+def test_garbage_collected_parameters_do_not_recreate_a_removed_folder(make, tmp_path):
     params = train(gq.Parameters(make.group(MEMBERS), SGD(1.0), checkpoint=tmp_path / "run"), 1)
     shutil.rmtree(tmp_path / "run")
     del params
@@ -75,7 +75,7 @@ def test_closing_between_two_periodic_saves_warns(start, tmp_path, caplog, num_s
     assert ("step 5 were not saved" in caplog.text, saved_step(tmp_path)) == (warns, 4)
 
 
-def test_parameters_that_did_not_change_are_not_saved(start, tmp_path):
+def test_unchanged_parameters_are_not_saved(start, tmp_path):
     idle = start(init=gq.init.Uniform(0, 1))
     idle.export("emb")
     train(elsewhere(tmp_path), 2).close()
@@ -88,7 +88,7 @@ def test_parameters_that_did_not_change_are_not_saved(start, tmp_path):
     assert files_in(tmp_path) == before
 
 
-def test_load_from_another_folder_is_a_change_also_at_the_same_step(start, tmp_path):
+def test_load_from_another_folder_counts_as_a_change_at_the_same_step(start, tmp_path):
     with elsewhere(None, init={"bias": [7.0]}) as other:
         other.save(tmp_path / "other")
     with start() as params:
@@ -96,7 +96,7 @@ def test_load_from_another_folder_is_a_change_also_at_the_same_step(start, tmp_p
     assert elsewhere(tmp_path).export("bias").tolist() == [7]
 
 
-def test_automatic_save_leaves_the_checkpoint_of_another_run_and_says_whose_it_is(start, tmp_path):
+def test_automatic_save_keeps_and_identifies_the_checkpoint_of_another_run(start, tmp_path):
     ours = train(start(checkpoint_every=2), 1)
     train(elsewhere(None), 7).save(tmp_path)
     with pytest.raises(gq.CheckpointError, match=f"a checkpoint of step 7, saved by process {os.getpid()} on "):
@@ -107,7 +107,7 @@ def test_automatic_save_leaves_the_checkpoint_of_another_run_and_says_whose_it_i
     assert saved_step(tmp_path) == 4
 
 
-def test_of_two_runs_that_resumed_from_one_checkpoint_the_second_is_rejected_before_it_begins(start, tmp_path):
+def test_second_run_resumed_from_one_checkpoint_raises_before_its_first_update(start, tmp_path):
     train(elsewhere(tmp_path), 1).close()
     second = start()
     train(elsewhere(tmp_path), 1).close()
@@ -119,7 +119,7 @@ def test_of_two_runs_that_resumed_from_one_checkpoint_the_second_is_rejected_bef
     assert saved_step(tmp_path) == 3
 
 
-def test_close_that_is_rejected_keeps_the_tables_once(start, tmp_path):
+def test_first_failed_close_keeps_the_tables_and_the_second_closes(start, tmp_path):
     ours = train(start(), 1)
     train(elsewhere(None), 7).save(tmp_path)
     with pytest.raises(gq.CheckpointError):
@@ -132,7 +132,7 @@ def test_close_that_is_rejected_keeps_the_tables_once(start, tmp_path):
 @pytest.mark.parametrize(
     ("optimizer", "value"), [(SGD(1.0), np.inf), (SGD(1.0), np.nan), (Adagrad(), 1e200)], ids=["inf", "nan", "state"]
 )
-def test_automatic_save_never_replaces_finite_tables_by_others(start, tmp_path, optimizer, value):
+def test_automatic_save_does_not_replace_finite_tables_with_nonfinite_ones(start, tmp_path, optimizer, value):
     params = train(start(optimizer, checkpoint_every=2), 2)
     before = files_in(tmp_path)
     with pytest.raises(gq.CheckpointError, match=r"emb: 1 elements are NaN .* step 4.* of step 2 is kept"):
@@ -143,14 +143,14 @@ def test_automatic_save_never_replaces_finite_tables_by_others(start, tmp_path, 
     assert files_in(tmp_path) != before
 
 
-def test_infinities_that_the_checkpoint_has_too_are_saved(start, tmp_path):
+def test_infinities_already_in_the_checkpoint_are_saved(start, tmp_path):
     params = train(start(init={"emb": [[-np.inf], [0], [0], [0]]}, checkpoint_every=1), 2)
     with pytest.raises(gq.CheckpointError, match="2 elements are NaN or infinite"):
         train(params, 1, np.nan)
     assert saved_step(tmp_path) == 2
 
 
-def test_folder_that_cannot_be_written_fails_the_first_update_and_keeps_its_round(start, tmp_path, monkeypatch):
+def test_read_only_folder_fails_the_first_update_and_keeps_its_gradients(start, tmp_path, monkeypatch):
     def refuse(*paths):
         raise OSError(errno.EROFS, "Read-only file system")
 
@@ -162,7 +162,7 @@ def test_folder_that_cannot_be_written_fails_the_first_update_and_keeps_its_roun
     assert (caught.value.errno, params.step, params.update(1, timeout=0).step) == (errno.EROFS, 1, 1)
 
 
-def test_name_that_cannot_be_stored_is_rejected_before_training(tmp_path):
+def test_unencodable_member_name_is_rejected_before_training(tmp_path):
     group = gq.AccumulatorGroup({"\udc80": MEMBERS["bias"]})
     for call in (
         lambda: gq.Parameters(group, SGD(), checkpoint=tmp_path),
@@ -174,7 +174,7 @@ def test_name_that_cannot_be_stored_is_rejected_before_training(tmp_path):
 
 @pytest.fixture
 def held_lock(tmp_path, monkeypatch):
-    """The descriptor by which another program holds the lock of a folder with a checkpoint."""
+    """A descriptor of a checkpoint folder, which a test locks to simulate another program."""
     monkeypatch.setattr(folders, "_QUIET_SECONDS", 0.0)
     train(elsewhere(tmp_path), 1).close()
     descriptor = os.open(tmp_path, os.O_RDONLY)
@@ -184,7 +184,7 @@ def held_lock(tmp_path, monkeypatch):
 
 @pytest.mark.posix
 @pytest.mark.parametrize("call", ["resume", "load", "save"])
-def test_wait_for_the_lock_is_logged_and_ctrl_c_ends_it(start, tmp_path, held_lock, caplog, run_thread, call):
+def test_waiting_for_the_folder_lock_is_logged_and_interruptible(start, tmp_path, held_lock, caplog, run_thread, call):
     def interrupt():
         wait_until(lambda: f"waiting for the lock on {tmp_path}" in caplog.text)
         signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)

@@ -1,4 +1,4 @@
-"""States that contradict themselves or their spec: each is refused, and the round is as it was."""
+"""A state that contradicts itself or its spec is rejected, and the accumulator stays unchanged."""
 
 import json
 
@@ -17,7 +17,7 @@ def with_header(state, change):
 
 
 def merged(state, number, of=1):
-    """Return a state whose first `of` blocks claim to be so many gradients each."""
+    """Return a state whose first `of` blocks each claim to hold `number` gradients."""
 
     def change(header):
         for contribution in header["log"][:of]:
@@ -34,13 +34,13 @@ def refused(make, state, match, **options):
 
 
 @pytest.mark.parametrize("options", [{"compact": False}, {"order": "worker"}], ids=str)
-def test_prefix_is_rejected_where_nothing_is_ever_merged(make, options):
+def test_compacted_block_is_rejected_when_compaction_is_disabled(make, options):
     acc = make.sparse(**options)
     accept(acc, [0], [1.0], worker=1)
     refused(make, merged(acc.state_dict(), 5), "log.0: expected one gradient", **options)
 
 
-def test_prefix_of_one_worker_is_rejected(make):
+def test_compacted_block_with_a_worker_is_rejected(make):
     acc = make.sparse()
     accept(acc, [0], [1.0], worker=1)
     refused(make, merged(acc.state_dict(), 5), "log.0: expected no worker")
@@ -55,7 +55,7 @@ def test_sequence_without_a_worker_is_rejected(make):
 
 @pytest.mark.parametrize("accepted", [[], [[1, 2]], [[1, 1]], [[1, 1], [3, 1]], [[1, 1], [2, 1], [3, 0]]], ids=str)
 @pytest.mark.parametrize("options", [{}, {"max_per_worker": 1}], ids=str)
-def test_counts_by_worker_that_contradict_the_log_are_rejected(make, options, accepted):
+def test_worker_counts_must_match_the_log(make, options, accepted):
     acc = make.sparse(**options)
     accept(acc, [0], [1.0], worker=1)
     accept(acc, [0], [1.0], worker=2)
@@ -65,7 +65,7 @@ def test_counts_by_worker_that_contradict_the_log_are_rejected(make, options, ac
 
 
 @pytest.mark.parametrize("accepted", [[[1, 1]], [[1, 3]], [[1, 4]], [[1, 2], [3, 2], [2, 0]]], ids=str)
-def test_counts_by_worker_of_a_prefix_are_all_of_it_and_none_above_max_per_worker(make, accepted):
+def test_worker_counts_must_cover_a_compacted_block_and_respect_max_per_worker(make, accepted):
     acc = make.sparse(max_per_worker=2)
     accept(acc, [0], [1.0], worker=1)
     accept(acc, [0], [1.0], worker=2)
@@ -79,7 +79,7 @@ def test_counts_by_worker_of_a_prefix_are_all_of_it_and_none_above_max_per_worke
     refused(make, with_header(state, lambda header: header.update(accepted=accepted)), "expected 4", max_per_worker=2)
 
 
-def test_more_deferred_gradients_of_a_worker_than_may_count_are_rejected(make):
+def test_deferred_gradients_beyond_max_per_worker_are_rejected(make):
     options = {"max_per_worker": 1, "staleness": gq.Defer()}
     acc = make.sparse(**options)
     acc.set_global_step(1)
@@ -90,7 +90,7 @@ def test_more_deferred_gradients_of_a_worker_than_may_count_are_rejected(make):
 
 
 @pytest.mark.parametrize("workers", [[], [1, 1], [2], [1, 2]], ids=str)
-def test_workers_that_are_not_those_of_an_undelivered_round_are_rejected(make, engine, workers):
+def test_workers_of_an_undelivered_round_must_match_its_log(make, engine, workers):
     acc = make.sparse()
     accept(acc, [0], [1.0], worker=1)
     with failing_merges(engine), pytest.raises(MemoryError):
@@ -101,7 +101,7 @@ def test_workers_that_are_not_those_of_an_undelivered_round_are_rejected(make, e
 
 
 @pytest.mark.parametrize("what", ["accepted", "marks", "members"])
-def test_worker_of_whom_it_says_something_twice_is_rejected(make, what):
+def test_duplicate_worker_entry_is_rejected(make, what):
     acc = make.sparse()
     accept(acc, [0], [1.0], worker=1, sequence=0)
     state = with_header(acc.state_dict(), lambda header: header[what].append(header[what][0]))
@@ -109,7 +109,7 @@ def test_worker_of_whom_it_says_something_twice_is_rejected(make, what):
 
 
 @pytest.mark.parametrize("staleness", ["strict", gq.Window(3), gq.Weighted(max_lag=2), gq.Weighted()], ids=repr)
-def test_lag_that_the_policy_does_not_weigh_is_rejected(make, staleness):
+def test_lag_not_weighted_by_the_staleness_policy_is_rejected(make, staleness):
     acc = make.sparse(staleness=staleness)
     accept(acc, [0], [1.0])
     lag = 2**64 if staleness == gq.Weighted() else 3
@@ -118,7 +118,7 @@ def test_lag_that_the_policy_does_not_weigh_is_rejected(make, staleness):
 
 
 @pytest.mark.parametrize("flag", [np.zeros(1, np.uint8), np.ones(2, np.uint8), np.array(["yes"]), np.ones(1)], ids=repr)
-def test_flag_of_a_late_gradient_is_one_or_not_there(make, flag):
+def test_is_late_flag_must_be_one_or_absent(make, flag):
     acc = make.sparse(staleness=gq.Weighted(), reduction_type="SUM")
     acc.set_global_step(1)
     apply(acc, [0], [1.0], local_step=0)

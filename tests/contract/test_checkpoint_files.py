@@ -1,4 +1,4 @@
-"""Checkpoints in files: whole or refused; and what is no state, or a hostile one."""
+"""Checkpoint files: saves are atomic, and corrupt or malicious states are rejected."""
 
 import json
 import os
@@ -17,7 +17,7 @@ from tests.support import accept, available_engines, drain, unchanged
 pytest.importorskip("safetensors")
 
 
-def test_save_replaces_a_file_and_leaves_nothing_beside_it(make, tmp_path):
+def test_save_replaces_the_file_and_leaves_no_temporary_file(make, tmp_path):
     acc = make.sparse()
     path = tmp_path / "round"
     acc.save(path)
@@ -30,7 +30,7 @@ def test_save_replaces_a_file_and_leaves_nothing_beside_it(make, tmp_path):
 
 
 @pytest.mark.parametrize("step", ["write", "fsync", "replace"])
-def test_save_that_fails_leaves_the_old_file_whole_and_nothing_beside_it(make, tmp_path, monkeypatch, step):
+def test_failed_save_keeps_the_old_file_and_leaves_no_temporary_file(make, tmp_path, monkeypatch, step):
     acc = make.sparse()
     path = tmp_path / "round"
     acc.save(path)
@@ -62,10 +62,10 @@ def test_file_is_synced_before_it_is_renamed_and_the_folder_afterwards(make, tmp
     monkeypatch.setattr(os, "fsync", sync)
     monkeypatch.setattr(os, "replace", lambda *names: (done.append("rename"), replace(*names)))
     make.sparse().save(tmp_path / "round")
-    assert done == [os.path.getsize(tmp_path / "round"), "rename", "folder"]  # all of the file, nothing in a buffer
+    assert done == [os.path.getsize(tmp_path / "round"), "rename", "folder"]  # The whole file was flushed before fsync.
 
 
-def test_missing_and_unreadable_files_are_os_errors(make, tmp_path):
+def test_missing_and_unreadable_files_raise_os_errors(make, tmp_path):
     acc = make.sparse()
     with pytest.raises(FileNotFoundError):
         acc.load(tmp_path / "nothing")
@@ -76,7 +76,7 @@ def test_missing_and_unreadable_files_are_os_errors(make, tmp_path):
 
 
 @pytest.mark.posix
-def test_what_is_no_regular_file_is_rejected_without_waiting_for_it(make, tmp_path):
+def test_special_files_and_invalid_paths_are_rejected_without_blocking(make, tmp_path):
     acc = make.sparse()
     os.mkfifo(tmp_path / "pipe")
     for path in (tmp_path / "pipe", "/dev/zero"):
@@ -88,7 +88,7 @@ def test_what_is_no_regular_file_is_rejected_without_waiting_for_it(make, tmp_pa
                 call(path)
 
 
-def test_any_name_that_the_file_system_takes_can_be_saved_to(make, tmp_path):
+def test_save_accepts_long_names_and_bytes_paths(make, tmp_path):
     acc = make.sparse()
     accept(acc, [0], [1.0])
     for path in (tmp_path / ("x" * 255), os.fsencode(tmp_path / "bytes")):
@@ -99,7 +99,7 @@ def test_any_name_that_the_file_system_takes_can_be_saved_to(make, tmp_path):
     assert sorted(os.listdir(tmp_path)) == ["bytes", "x" * 255]
 
 
-def test_save_replaces_a_symbolic_link_and_leaves_what_it_points_to(make, tmp_path):
+def test_save_replaces_a_symlink_and_keeps_its_target(make, tmp_path):
     (tmp_path / "target").write_text("mine")
     (tmp_path / "link").symlink_to("target")
     make.sparse().save(tmp_path / "link")
@@ -110,7 +110,7 @@ def test_save_replaces_a_symbolic_link_and_leaves_what_it_points_to(make, tmp_pa
 
 @pytest.fixture
 def saved(tmp_path):
-    """Return a file of a round with one of everything, and how to make an accumulator for it."""
+    """The path of a checkpoint with accepted and deferred gradients, and a factory for matching accumulators."""
     options = {"dtype": "float32", "shape": (50, 2), "staleness": Defer(), "engine": available_engines()[-1]}
     acc = gq.SparseConditionalAccumulator(**options)
     acc.set_global_step(1)
@@ -122,7 +122,7 @@ def saved(tmp_path):
     return path, lambda: gq.SparseConditionalAccumulator(**options)
 
 
-def test_truncated_file_is_rejected_wherever_it_ends(saved):
+def test_file_truncated_at_any_length_is_rejected(saved):
     path, build = saved
     whole = path.read_bytes()
     acc = build()
@@ -147,7 +147,7 @@ def test_foreign_file_is_rejected(saved):
         acc.load(path)
 
 
-def test_file_of_a_later_version_is_rejected_by_its_version(saved):
+def test_file_of_a_later_format_version_is_rejected(saved):
     path, build = saved
     state = read_checkpoint(path)
     with_header(state, lambda header: header.update(version=3, news=1))
@@ -157,7 +157,7 @@ def test_file_of_a_later_version_is_rejected_by_its_version(saved):
 
 
 @pytest.mark.parametrize("dtype", ["F8_E4M3", "F8_E5M2", "BF16", "BOOL", "none"])
-def test_file_of_another_dtype_or_one_that_numpy_lacks_is_rejected(saved, dtype):
+def test_file_with_a_wrong_or_unsupported_dtype_is_rejected(saved, dtype):
     path, build = saved
     content = path.read_bytes()
     length = int.from_bytes(content[:8], "little")
@@ -218,7 +218,7 @@ HOSTILE_HEADERS = {
 
 
 @pytest.mark.parametrize("name", HOSTILE_HEADERS)
-def test_hostile_header_is_rejected_and_the_state_untouched(saved, name):
+def test_malicious_header_is_rejected_and_changes_nothing(saved, name):
     path, build = saved
     state = read_checkpoint(path)
     with_header(state, HOSTILE_HEADERS[name])
@@ -250,7 +250,7 @@ HOSTILE_ARRAYS = {
 
 
 @pytest.mark.parametrize("name", HOSTILE_ARRAYS)
-def test_hostile_array_is_rejected_and_the_state_untouched(saved, name):
+def test_malicious_array_is_rejected_and_changes_nothing(saved, name):
     path, build = saved
     state = read_checkpoint(path)
     part, change = HOSTILE_ARRAYS[name]
@@ -261,13 +261,13 @@ def test_hostile_array_is_rejected_and_the_state_untouched(saved, name):
 
 
 @pytest.mark.parametrize("state", [None, [], {}, {"header": 1}, {"header": np.zeros(3)}, {1: 2}], ids=repr)
-def test_what_is_no_state_is_rejected(make, state):
+def test_malformed_state_dict_is_rejected(make, state):
     acc = make.sparse()
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="state: expected"):
         acc.load_state_dict(state)
 
 
-def test_dense_gradient_of_more_dims_than_declared_is_rejected(make):
+def test_dense_gradient_with_more_dims_than_declared_is_rejected(make):
     acc = make.dense(shape=(3,))
     assert acc.apply_grad([1.0, 2.0, 3.0])
     state = {**acc.state_dict(), "log.0.0.total": np.ones(6, np.float32)}
@@ -277,7 +277,7 @@ def test_dense_gradient_of_more_dims_than_declared_is_rejected(make):
         restored.load_state_dict(state)
 
 
-def test_array_of_no_gradient_is_rejected(make):
+def test_array_that_belongs_to_no_gradient_is_rejected(make):
     state = make.sparse().state_dict()
     with pytest.raises(gq.InvalidArgumentError, match=r"unexpected array .* belongs to no gradient"):
         make.sparse().load_state_dict({**state, "log.0.0.rows": np.ones((1, 1))})
@@ -285,7 +285,7 @@ def test_array_of_no_gradient_is_rejected(make):
 
 @given(data=st.data())
 @pytest.mark.slow
-def test_file_with_changed_bytes_is_rejected_or_loads_a_round_that_can_be_taken(data):
+def test_corrupted_file_is_rejected_or_loads_a_usable_state(data):
     import tempfile
 
     options = {"dtype": "float32", "shape": (50, 2), "reduction_type": "MEAN", "staleness": Weighted()}
@@ -311,7 +311,7 @@ def test_file_with_changed_bytes_is_rejected_or_loads_a_round_that_can_be_taken(
                     drain(restored)
 
 
-def test_files_need_no_safetensors_package(make, tmp_path, monkeypatch):
+def test_save_and_load_work_without_the_safetensors_package(make, tmp_path, monkeypatch):
     import sys
 
     acc = make.sparse()
@@ -324,7 +324,7 @@ def test_files_need_no_safetensors_package(make, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("worker", ["\ud800", 10**5000], ids=["surrogate", "5001 digits"])
-def test_worker_that_cannot_be_written_is_an_error_and_nothing_has_changed(make, worker):
+def test_unencodable_worker_name_fails_state_dict_and_changes_nothing(make, worker):
     acc = make.sparse()
     accept(acc, [0], [1.0], worker=worker)
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="state: a worker's name cannot be encoded"):

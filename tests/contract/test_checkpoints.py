@@ -1,4 +1,4 @@
-"""Checkpoints: the same bits afterwards on either engine, one moment of the round, and nothing half done."""
+"""Checkpoints are consistent snapshots, load atomically, and give bitwise identical results on either engine."""
 
 import contextlib
 import itertools
@@ -70,7 +70,7 @@ def fill(acc, rng, count, num_ids=300, rows=200, width=4):
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("reduction", ["MEAN", "SUM", "MEAN_BY_COUNT", "MEAN_BY_WEIGHT"])
 @pytest.mark.arithmetic
-def test_restored_round_gives_bitwise_identical_results_on_either_engine(make, other, tmp_path, dtype, reduction):
+def test_restored_accumulator_is_bitwise_identical_on_either_engine(make, other, tmp_path, dtype, reduction):
     if dtype.startswith("int") and reduction != "SUM":
         return
     acc = make.sparse(dtype, (300, 4), reduction_type=reduction)
@@ -93,7 +93,7 @@ def test_compacted_log_gives_bitwise_identical_results_on_either_engine(make, ot
     options = {"reduction_type": reduction, "staleness": staleness}
     acc = make.sparse(dtype, **options)
     fill(acc, np.random.default_rng(3), 40, num_ids=600, rows=500, width=64)
-    assert len(acc.state_dict()) < 100  # it has been compacted
+    assert len(acc.state_dict()) < 100  # The log has been compacted.
     restored = make.sparse(dtype, engine=other, **options)
     restored.load_state_dict(acc.state_dict())
     for one in (acc, restored):
@@ -104,7 +104,7 @@ def test_compacted_log_gives_bitwise_identical_results_on_either_engine(make, ot
 @pytest.mark.parametrize("reduction", ["MEAN", "SUM", "MEAN_BY_COUNT", "MEAN_BY_WEIGHT"])
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16", "float32", "complex64"])
 @pytest.mark.parametrize("staleness", ["strict", Weighted()], ids=repr)
-def test_group_with_dense_members_and_absent_ones_is_restored(make, other, dtype, reduction, staleness):
+def test_group_with_dense_and_omitted_members_is_restored(make, other, dtype, reduction, staleness):
     members = {"a.b": gq.SparseSpec(dtype, (50, 2), reduction), "a": gq.DenseSpec(dtype, (3,), reduction)}
     group = make.group(members, staleness=staleness)
     group.set_global_step(2)
@@ -122,7 +122,7 @@ def test_group_with_dense_members_and_absent_ones_is_restored(make, other, dtype
     assert_same_bits(b["a"], a["a"])
 
 
-def test_steps_marks_members_and_stale_ones_are_restored(make, other):
+def test_steps_sequences_workers_and_stale_count_are_restored(make, other):
     acc = make.sparse()
     acc.set_global_step(4)
     acc.publish(3)
@@ -186,7 +186,7 @@ def test_undelivered_rounds_are_restored_in_order(make, engine, other):
 
 
 @pytest.mark.no_ray
-def test_round_that_a_take_is_about_to_deliver_is_in_the_state(make, engine, run_thread):
+def test_state_dict_includes_a_round_that_is_being_merged(make, engine, run_thread):
     acc = make.sparse()
     accept(acc, [0], [1.0])
     with GatedMerges(engine) as merges:
@@ -200,10 +200,10 @@ def test_round_that_a_take_is_about_to_deliver_is_in_the_state(make, engine, run
     assert_rows(restored.take_grad(1), [0], [1.0])
     after = make.sparse()
     after.load_state_dict(acc.state_dict())
-    assert after.num_undelivered == 0  # by now it has been delivered
+    assert after.num_undelivered == 0  # The round has been delivered by now.
 
 
-def test_takes_of_every_kind_leave_nothing_in_the_state_once_delivered(make):
+def test_state_dict_omits_rounds_delivered_by_any_kind_of_take(make):
     import asyncio
 
     acc = make.sparse()
@@ -214,7 +214,7 @@ def test_takes_of_every_kind_leave_nothing_in_the_state_once_delivered(make):
     wait_until(lambda: len(acc.state_dict()) == 1, "the state of an empty round")
 
 
-def test_state_shares_no_memory_with_the_round_or_with_the_callers_arrays(make):
+def test_state_dict_shares_no_memory_with_the_accumulator_or_the_caller(make):
     acc = make.sparse()
     values = column(1.0)
     apply(acc, [0], values)
@@ -227,7 +227,7 @@ def test_state_shares_no_memory_with_the_round_or_with_the_callers_arrays(make):
 
 
 @only_local("what goes to a server is copied")
-def test_state_keeps_no_borrowed_array(make):
+def test_state_dict_copies_borrowed_arrays(make):
     acc = make.sparse()
     values = column(1.0)
     receipt = apply(acc, [0], values, copy=False)
@@ -250,7 +250,7 @@ def test_state_is_plain_numpy(make):
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "complex64"])
 def test_state_with_arrays_of_any_layout_is_restored(make, dtype):
-    """As other formats give them back: big-endian, strided, read-only."""
+    """Other file formats may return big-endian, strided or read-only arrays."""
     acc, restored = make.sparse(dtype), make.sparse(dtype)
     fill(acc, np.random.default_rng(5), 3)
     state = {}
@@ -262,8 +262,8 @@ def test_state_with_arrays_of_any_layout_is_restored(make, dtype):
     assert_same_results(restored, acc)
 
 
-def test_state_taken_while_others_apply_and_take_holds_whole_moments(make, run_thread, switch_often):
-    """Each gradient has the same value in two rows; what was taken and what is in the state add up to a whole."""
+def test_state_dict_is_consistent_during_concurrent_applies_and_takes(make, run_thread, switch_often):
+    """Each gradient adds 1 to two rows, so both sums must equal the number of gradients in a consistent state."""
     acc = make.sparse("float64", (4, 1), reduction_type="SUM")
     stop = threading.Event()
 
@@ -299,10 +299,10 @@ def test_state_taken_while_others_apply_and_take_holds_whole_moments(make, run_t
         restored.close()
 
 
-# What it may be loaded into
+# Loading into an existing accumulator
 
 
-def test_state_of_another_spec_is_rejected_with_both_specs_printed(make):
+def test_state_with_another_spec_is_rejected_and_both_specs_are_printed(make):
     state = make.sparse("float32").state_dict()
     for other in (make.sparse("float64"), make.dense("float32"), make.sparse("float32", staleness=Window(1))):
         with (
@@ -312,7 +312,7 @@ def test_state_of_another_spec_is_rejected_with_both_specs_printed(make):
             other.load_state_dict(state)
 
 
-def test_round_that_holds_gradients_is_not_overwritten(make, engine):
+def test_load_is_rejected_while_the_accumulator_holds_gradients(make, engine):
     state = make.sparse(staleness=Defer()).state_dict()
     accumulated, deferred, undelivered = (make.sparse(staleness=Defer()) for _ in range(3))
     accept(accumulated, [0], [1.0])
@@ -329,7 +329,7 @@ def test_round_that_holds_gradients_is_not_overwritten(make, engine):
 
 
 @pytest.mark.no_ray
-def test_round_that_a_take_is_about_to_deliver_is_not_overwritten(make, engine, run_thread):
+def test_load_is_rejected_while_a_round_is_being_merged(make, engine, run_thread):
     acc = make.sparse()
     state = acc.state_dict()
     accept(acc, [0], [1.0])
@@ -342,7 +342,7 @@ def test_round_that_a_take_is_about_to_deliver_is_not_overwritten(make, engine, 
     assert acc.global_step == 1
 
 
-def test_state_with_late_weights_of_rows_that_are_not_there_is_rejected(make):
+def test_state_with_late_weights_for_missing_rows_is_rejected(make):
     options = {"staleness": gq.Weighted("inverse")}
     acc = make.sparse(**options)
     acc.set_global_step(1)
@@ -354,7 +354,7 @@ def test_state_with_late_weights_of_rows_that_are_not_there_is_rejected(make):
         restored.load_state_dict(state)
 
 
-def test_group_that_was_compacted_with_a_member_without_rows_is_restored(make):
+def test_compacted_group_with_an_empty_member_is_restored(make):
     members = {name: gq.SparseSpec("float32", (None, 64)) for name in ("rows", "none")}
     group, restored = make.group(members), make.group(members)
     rows = np.arange(4096), np.ones((4096, 64), np.float32)
@@ -368,7 +368,7 @@ def test_group_that_was_compacted_with_a_member_without_rows_is_restored(make):
 
 @pytest.mark.parametrize("values", [column(1), [[1.0]]], ids=["array", "list"])
 @pytest.mark.parametrize(("number", "first"), [(10, gq.ApplyStatus.DUPLICATE), (70, gq.ApplyStatus.ACCEPTED)])
-def test_worker_that_was_there_when_a_later_state_was_loaded_continues_behind_it(make, number, first, values):
+def test_existing_worker_continues_after_the_loaded_sequence_number(make, number, first, values):
     acc, restored = make.sparse(), make.sparse()
     for sequence in range(number):
         accept(acc, [0], column(1), worker="a", sequence=sequence)
@@ -379,7 +379,7 @@ def test_worker_that_was_there_when_a_later_state_was_loaded_continues_behind_it
     assert worker.sequence == restored.last_sequence("a") + 1
 
 
-def test_take_that_waits_is_served_from_the_restored_round(make):
+def test_waiting_take_is_served_from_the_loaded_state(make):
     acc = make.sparse()
     accept(acc, [0], [1.0])
     accept(acc, [0], [3.0])
@@ -389,7 +389,7 @@ def test_take_that_waits_is_served_from_the_restored_round(make):
     assert_rows(waiting.result(TIMEOUT), [0], [2.0])
 
 
-def test_who_waits_for_a_published_step_looks_again_after_a_load(make, run_thread):
+def test_load_wakes_wait_published(make, run_thread):
     acc = make.sparse()
     acc.publish(5)
     restored = make.sparse()
@@ -398,7 +398,7 @@ def test_who_waits_for_a_published_step_looks_again_after_a_load(make, run_threa
     assert waiting.result() == 5
 
 
-def test_closed_handle_neither_saves_nor_loads(make, tmp_path):
+def test_save_and_load_raise_after_close(make, tmp_path):
     acc = make.sparse()
     state = acc.state_dict()
     acc.close()
@@ -409,7 +409,7 @@ def test_closed_handle_neither_saves_nor_loads(make, tmp_path):
 
 
 @pytest.mark.no_ray
-def test_no_memory_for_a_loaded_state_leaves_the_round_as_it_was(make, engine):
+def test_out_of_memory_in_load_or_state_dict_changes_nothing(make, engine):
     if engine != "native":
         return
     from gradquorum import _native

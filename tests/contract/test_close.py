@@ -1,4 +1,4 @@
-"""Close, `with`, and what calls of a closed handle do (docs/guarantees.md, "Take")."""
+"""`close`, the context manager, and calls on a closed handle (docs/guarantees.md, "Take")."""
 
 import numpy as np
 import pytest
@@ -19,7 +19,7 @@ from tests.support import (
 )
 
 
-def test_close_frees_a_blocked_take_with_cancelled(acc, run_thread):
+def test_close_cancels_a_blocked_take(acc, run_thread):
     take = run_thread(acc.take_grad, 1)
     wait_for_waiters(acc, 1)
     acc.close()
@@ -27,7 +27,7 @@ def test_close_frees_a_blocked_take_with_cancelled(acc, run_thread):
         take.result()
 
 
-def test_close_ends_every_waiting_take_of_the_handle(acc):
+def test_close_cancels_every_waiting_take_of_the_handle(acc):
     takes = [acc.submit_take(n) for n in (1, 2, 1)]
     acc.close()
     for take in takes:
@@ -51,19 +51,19 @@ CALLS = {
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_call_after_close_raises_closed(acc, call):
+def test_call_after_close_raises_closed_error(acc, call):
     acc.close()
     with pytest.raises(gq.ClosedError):
         CALLS[call](acc)
 
 
-def test_apply_of_a_wrong_shape_after_close_raises_invalid_argument(acc):
+def test_declared_shape_mismatch_after_close_raises_invalid_argument_error(acc):
     acc.close()
     with pytest.raises(gq.InvalidArgumentError, match="expected values dim 1 to be 1, got 2"):
         acc.apply_grad([0], [[1.0, 2.0]])
 
 
-def test_apply_after_close_of_another_shape_than_the_round_s_raises_closed(make):
+def test_round_shape_mismatch_after_close_raises_closed_error(make):
     acc = make.sparse("float32")
     accept(acc, [0], [[1.0]])
     acc.close()
@@ -71,7 +71,7 @@ def test_apply_after_close_of_another_shape_than_the_round_s_raises_closed(make)
         acc.apply_grad([0], [[1.0, 2.0]])
 
 
-def test_closed_tells_and_what_was_declared_can_still_be_read(acc):
+def test_properties_are_readable_after_close(acc):
     assert not acc.closed
     acc.close()
     assert acc.closed
@@ -86,20 +86,20 @@ def test_close_returns_the_number_of_gradients_discarded(acc):
     assert acc.close() == 3
 
 
-def test_close_twice_does_nothing(acc):
+def test_second_close_is_a_no_op(acc):
     accept(acc, [0], [1.0])
     assert acc.close() == 1
     assert acc.close() == 0
 
 
-def test_with_closes(make):
+def test_context_manager_closes(make):
     with make.sparse("float32", (5, 1)) as acc:
         accept(acc, [0], [1.0])
         assert isinstance(acc, gq.SparseConditionalAccumulator)
     assert acc.closed
 
 
-def test_with_closes_when_the_body_raises(make):
+def test_context_manager_closes_when_the_body_raises(make):
     with pytest.raises(KeyError), make.sparse("float32", (5, 1)) as acc:
         raise KeyError
     assert acc.closed
@@ -118,7 +118,7 @@ def test_close_during_a_merge_lets_the_take_deliver(acc, engine):
 
 
 @only_local("a server says so in its own log")
-def test_close_during_a_merge_that_fails_says_what_is_lost(acc, caplog):
+def test_close_during_a_failing_merge_logs_the_discarded_gradients(acc, caplog):
     def close_and_fail(merged):
         assert acc.close() == 0
         raise MemoryError
@@ -131,7 +131,7 @@ def test_close_during_a_merge_that_fails_says_what_is_lost(acc, caplog):
     assert "2 gradients were discarded" in caplog.text
 
 
-def test_close_of_one_handle_ends_only_its_own_takes(make):
+def test_close_cancels_only_the_takes_of_its_own_handle(make):
     shared = make.shared_name()
     one, other = (make.sparse("float32", (5, 1), shared_name=shared) for _ in range(2))
     accept(one, [0], [1.0])
@@ -145,7 +145,7 @@ def test_close_of_one_handle_ends_only_its_own_takes(make):
     assert_rows(takes[1].result(TIMEOUT), [0], [2.0])
 
 
-def test_close_of_the_handle_of_the_oldest_take_serves_the_next(make):
+def test_closing_the_handle_of_the_oldest_take_serves_the_next_take(make):
     shared = make.shared_name()
     one, other = (make.sparse("float32", (5, 1), shared_name=shared) for _ in range(2))
     one.submit_take(3)
@@ -157,7 +157,7 @@ def test_close_of_the_handle_of_the_oldest_take_serves_the_next(make):
     assert_rows(take.result(TIMEOUT), [0], [3.0])
 
 
-def test_close_of_the_last_handle_closes_the_round(make):
+def test_closing_the_last_handle_closes_the_accumulator(make):
     shared = make.shared_name()
     one, other = (make.sparse("float32", (5, 1), shared_name=shared) for _ in range(2))
     accept(one, [0], [1.0])
@@ -166,7 +166,7 @@ def test_close_of_the_last_handle_closes_the_round(make):
     assert other.close() == 1
 
 
-def test_close_for_all_closes_the_round_of_every_handle(make):
+def test_close_for_all_closes_every_handle(make):
     shared = make.shared_name()
     one, other = (make.sparse("float32", (5, 1), shared_name=shared) for _ in range(2))
     take = other.submit_take(2)
@@ -178,7 +178,7 @@ def test_close_for_all_closes_the_round_of_every_handle(make):
         apply(other, [0], [1.0])
 
 
-def test_close_for_all_of_a_closed_handle_leaves_the_others_open(make):
+def test_close_for_all_on_a_closed_handle_leaves_the_others_open(make):
     name = make.shared_name()
     closed, other = (make.sparse("float32", (5, 1), shared_name=name) for _ in range(2))
     accept(other, [0], [1.0])
@@ -188,7 +188,7 @@ def test_close_for_all_of_a_closed_handle_leaves_the_others_open(make):
     assert_rows(other.take_grad(1, timeout=0), [0], [1.0])
 
 
-def test_rounds_of_a_closed_accumulator_end(acc):
+def test_rounds_stops_after_close(acc):
     rounds = acc.rounds(1)
     accept(acc, [0], [1.0])
     next(rounds)
@@ -205,8 +205,8 @@ def test_close_ends_wait_published(make, run_thread):
 
 
 @pytest.mark.parametrize("target", [name for name in TARGETS if name != "ray"], indirect=True)
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # Ctrl-C in a callback is only printed
-def test_close_that_ctrl_c_interrupted_at_any_function_is_finished_by_the_next(make):
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # Callbacks only print Ctrl-C.
+def test_second_close_finishes_a_close_interrupted_at_any_point(make):
     entry, was_cut_off = 0, True
     while was_cut_off:
         acc = make.sparse("float32", (5, 1))
@@ -219,18 +219,18 @@ def test_close_that_ctrl_c_interrupted_at_any_function_is_finished_by_the_next(m
 
 
 @only_local("its lock is within reach here")
-def test_wait_for_a_step_succeeds_though_its_handle_is_closed_right_after_that_is_published(acc, run_thread):
+def test_wait_published_succeeds_if_close_immediately_follows_publish(acc, run_thread):
     round_ = acc._target._round
     waiting = run_thread(acc.wait_published, 1)
     wait_until(lambda: round_.publication._line, "a thread that waits")
-    with round_._lock:  # it wakes when both have happened
+    with round_._lock:  # The waiting thread wakes only after both calls.
         acc.publish(1)
         acc.close()
     assert waiting.result() == 1
 
 
 @only_local("its lock is within reach here")
-def test_apply_that_had_waited_for_room_is_cancelled_if_its_handle_is_closed_when_there_is_some(make, run_thread):
+def test_blocked_apply_is_cancelled_if_close_immediately_follows_a_take(make, run_thread):
     acc = make.sparse("float32", (None, 1), max_bytes=30_000, on_full="block", compact=False)
     gradient = np.arange(2000), np.ones((2000, 1), np.float32)
     accept(acc, *gradient)

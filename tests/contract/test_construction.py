@@ -1,4 +1,4 @@
-"""Construction and members (docs/guarantees.md, "Construction")."""
+"""Constructor arguments and properties (docs/guarantees.md, "Construction")."""
 
 import ml_dtypes
 import numpy as np
@@ -19,7 +19,7 @@ def numpy_dtype(name):
 
 @pytest.mark.parametrize("reduction", REDUCTIONS)
 @pytest.mark.parametrize("dtype", FLOATING)
-def test_dtype_floating_or_complex_works_with_every_reduction(make, dtype, reduction):
+def test_sparse_float_and_complex_dtypes_support_every_reduction(make, dtype, reduction):
     acc = make.sparse(dtype, (5, 2), reduction_type=reduction)
     values = np.array([[1, 2], [3, 4]], numpy_dtype(dtype))
     accept(acc, [0, 3], values)
@@ -32,7 +32,7 @@ def test_dtype_floating_or_complex_works_with_every_reduction(make, dtype, reduc
 
 @pytest.mark.parametrize("reduction", REDUCTIONS)
 @pytest.mark.parametrize("dtype", FLOATING)
-def test_dense_dtype_floating_or_complex_works_with_every_reduction(make, dtype, reduction):
+def test_dense_float_and_complex_dtypes_support_every_reduction(make, dtype, reduction):
     acc = make.dense(dtype, (2,), reduction_type=reduction)
     acc.apply_grad(np.array([1, 2], numpy_dtype(dtype)), local_step=None)
     acc.apply_grad(np.array([3, 4], numpy_dtype(dtype)), local_step=None)
@@ -41,7 +41,7 @@ def test_dense_dtype_floating_or_complex_works_with_every_reduction(make, dtype,
 
 
 @pytest.mark.parametrize("dtype", ["int32", "int64"])
-def test_dtype_integer_with_sum_works(make, dtype):
+def test_integer_dtypes_support_sum(make, dtype):
     acc = make.sparse(dtype, (5, 1), reduction_type="SUM")
     accept(acc, [1], [2])
     accept(acc, [1], [5])
@@ -52,14 +52,14 @@ def test_dtype_integer_with_sum_works(make, dtype):
 
 @pytest.mark.parametrize("reduction", ["MEAN", "MEAN_BY_COUNT", "MEAN_BY_WEIGHT"])
 @pytest.mark.parametrize("dtype", ["int32", "int64"])
-def test_dtype_integer_with_a_mean_raises(make, dtype, reduction):
+def test_integer_dtypes_reject_mean_reductions(make, dtype, reduction):
     for kind in (make.sparse, make.dense):
         with pytest.raises(gq.InvalidArgumentError):
             kind(dtype, (5, 1), reduction_type=reduction)
 
 
 @pytest.mark.parametrize("dtype", ["bool", "U5", "S3", "O", object, str, "datetime64[s]", "no such thing", None])
-def test_dtype_unsupported_raises_invalid_dtype_error_also_a_type_error(make, dtype):
+def test_unsupported_dtype_raises_invalid_dtype_error(make, dtype):
     for kind in (make.sparse, make.dense):
         with pytest.raises(gq.InvalidDTypeError) as caught:
             kind(dtype, (5, 1))
@@ -67,18 +67,18 @@ def test_dtype_unsupported_raises_invalid_dtype_error_also_a_type_error(make, dt
 
 
 @pytest.mark.parametrize("dtype", [np.float32, "float32", "f4", ">f4", np.dtype("float32")])
-def test_dtype_given_as_anything_numpy_calls_a_dtype_is_float32(make, dtype):
+def test_every_numpy_spelling_of_float32_is_accepted(make, dtype):
     assert make.sparse(dtype, (5, 1)).dtype == np.dtype("float32")
 
 
-def test_dtype_bfloat16_arrays_are_those_of_ml_dtypes(make):
+def test_bfloat16_results_use_ml_dtypes(make):
     acc = make.sparse(ml_dtypes.bfloat16, (5, 1))
     accept(acc, [0], np.array([[1.5]], ml_dtypes.bfloat16))
     assert acc.take_grad(1, timeout=0).values.dtype == ml_dtypes.bfloat16
 
 
 @pytest.mark.parametrize("shape", [None, (), []])
-def test_shape_none_or_empty_is_no_constraint(make, shape):
+def test_none_or_empty_shape_allows_any_row_shape(make, shape):
     acc = make.sparse("float32", shape)
     accept(acc, [7], np.ones((1, 2, 3), np.float32))
     np.testing.assert_array_equal(acc.take_grad(1, timeout=0).shape, [-1, 2, 3])
@@ -86,7 +86,7 @@ def test_shape_none_or_empty_is_no_constraint(make, shape):
     np.testing.assert_array_equal(acc.take_grad(1, timeout=0).shape, [-1])
 
 
-def test_shape_with_unknown_dims_leaves_them_to_the_gradients(make):
+def test_unknown_first_dim_allows_large_ids(make):
     acc = make.sparse("float32", (None, 2))
     accept(acc, [2**40], np.ones((1, 2), np.float32))
     assert acc.take_grad(1, timeout=0).indices[0] == 2**40
@@ -101,19 +101,19 @@ def test_shape_with_minus_one_is_rejected(make, shape):
 
 
 @pytest.mark.parametrize("shape", [(2.5, 2), "ab", (True, 2), ("5",)])
-def test_shape_that_is_no_shape_raises(make, shape):
+def test_malformed_shape_is_rejected(make, shape):
     with pytest.raises(gq.InvalidArgumentError):
         make.sparse("float32", shape)
 
 
-def test_shape_of_a_huge_dim_zero_allocates_no_rows(make):
+def test_huge_first_dim_allocates_no_rows(make):
     acc = make.sparse("float32", (2**62, 3))
     accept(acc, [2**61], np.ones((1, 3), np.float32))
     assert acc.take_grad(1, timeout=0).indices[0] == 2**61
 
 
 @pytest.mark.parametrize("reduction", ["mean", "Sum", "AVERAGE", "", None, 3])
-def test_reduction_type_unknown_is_a_value_error_naming_the_allowed_set(make, reduction):
+def test_unknown_reduction_type_raises_and_lists_the_allowed_values(make, reduction):
     for kind in (make.sparse, make.dense):
         with pytest.raises(ValueError, match=r"MEAN\b.*") as caught:
             kind("float32", (5, 1), reduction_type=reduction)
@@ -127,7 +127,7 @@ def test_reduction_type_default_is_mean(make):
     assert make.dense().reduction_type == "MEAN"
 
 
-def test_weight_under_another_reduction_is_an_error(make):
+def test_weight_is_rejected_without_mean_by_weight(make):
     acc = make.sparse("float32", (5, 1))
     with pytest.raises(gq.InvalidArgumentError, match="weight"):
         acc.apply_grad([0], [[1.0]], weight=2.0)
@@ -135,14 +135,14 @@ def test_weight_under_another_reduction_is_an_error(make):
 
 
 @pytest.mark.parametrize("weight", [-1.0, float("nan"), float("inf"), 1e300, 1e-300, "heavy", None, True])
-def test_weight_not_finite_and_positive_is_an_error(make, weight):
+def test_invalid_weight_is_rejected(make, weight):
     acc = make.sparse("float32", (5, 1), reduction_type="MEAN_BY_WEIGHT")
     with pytest.raises(gq.InvalidArgumentError, match="weight"):
         acc.apply_grad([0], [[1.0]], weight=weight)
     assert acc.num_accumulated() == 0
 
 
-def test_mean_by_weight_divides_by_the_weights_of_all_gradients_of_the_round(make):
+def test_mean_by_weight_divides_by_the_total_weight_of_the_round(make):
     acc = make.sparse("float32", (5, 1), reduction_type="MEAN_BY_WEIGHT")
     accept(acc, [0], [3.0], weight=1.0)
     accept(acc, [1], [8.0], weight=3.0)
@@ -164,7 +164,7 @@ def test_name_is_the_last_path_component(make):
     assert make.group({"x": gq.DenseSpec("float32", (1,))}, name="g/H").name == "H"
 
 
-def test_name_left_is_that_of_the_op(make):
+def test_default_name_is_the_op_name(make):
     assert make.sparse().name == "sparse_conditional_accumulator"
     assert make.dense().name == "conditional_accumulator"
     assert make.group({"x": gq.DenseSpec("float32", (1,))}).name == "accumulator_group"
@@ -182,7 +182,7 @@ def test_properties_of_a_new_accumulator(make, engine):
     assert not acc.closed
 
 
-def test_base_class_is_the_abstract_parent_of_the_two_classes(make):
+def test_base_class_is_the_abstract_parent_of_both_accumulators(make):
     assert issubclass(gq.SparseConditionalAccumulator, gq.ConditionalAccumulatorBase)
     assert issubclass(gq.ConditionalAccumulator, gq.ConditionalAccumulatorBase)
     with pytest.raises(TypeError):
@@ -200,27 +200,27 @@ def test_base_class_is_the_abstract_parent_of_the_two_classes(make):
     ],
     ids=str,
 )  # fmt: skip
-def test_option_of_an_unknown_value_raises_and_names_itself(make, option):
+def test_invalid_option_raises_and_names_the_option(make, option):
     for kind in (make.sparse, make.dense):
         with pytest.raises(gq.InvalidArgumentError, match=next(iter(option))):
             kind("float32", (5, 1), **option)
 
 
-def test_repr_helps(make):
+def test_repr_shows_class_dtype_and_name(make):
     text = repr(make.sparse("float32", (5, 1), name="embedding"))
     assert "SparseConditionalAccumulator" in text
     assert "float32" in text
     assert "embedding" in text
 
 
-def test_values_of_one_accumulator_are_not_another_s(make):
+def test_accumulators_do_not_share_gradients(make):
     one, other = make.sparse("float32", (5, 1)), make.sparse("float32", (5, 1))
     accept(one, [0], column(1.0))
     assert other.num_accumulated() == 0
 
 
 @pytest.mark.frameworks
-def test_dtype_of_torch_is_that_of_numpy(make):
+def test_torch_dtypes_map_to_numpy_dtypes(make):
     torch = pytest.importorskip("torch")
     for name in FLOATING:
         assert make.sparse(getattr(torch, name), (5, 1)).dtype == numpy_dtype(name)
@@ -229,10 +229,10 @@ def test_dtype_of_torch_is_that_of_numpy(make):
 
 
 class FrameworkDType:
-    """A dtype of a framework that says which of NumPy's it is."""
+    """A framework dtype that exposes its NumPy equivalent."""
 
     as_numpy_dtype = np.float64
 
 
-def test_dtype_of_a_framework_that_names_numpy_s_is_accepted(make):
+def test_dtype_with_as_numpy_dtype_is_accepted(make):
     assert make.sparse(FrameworkDType(), (5, 1)).dtype == np.float64

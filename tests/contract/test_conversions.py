@@ -1,4 +1,4 @@
-"""What an apply accepts as ids, shapes, steps and values (docs/guarantees.md, "Checks")."""
+"""The ids, shapes, steps and values that `apply_grad` accepts (docs/guarantees.md, "Checks")."""
 
 import numpy as np
 import pytest
@@ -36,7 +36,7 @@ def test_indices_as_sequences_and_strided_arrays_are_accepted(make, indices):
     ],
     ids=repr,
 )  # fmt: skip
-def test_indices_that_are_no_integers_or_too_large_are_an_error(make, indices):
+def test_non_integer_or_too_large_indices_are_rejected(make, indices):
     acc = make.sparse("float32", None)
     values = np.ones((1 if np.size(indices) else 0, 1), np.float32)
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError):
@@ -44,13 +44,13 @@ def test_indices_that_are_no_integers_or_too_large_are_an_error(make, indices):
 
 
 @pytest.mark.parametrize("indices", [[2**63], [2**63, 1], [1, 2**64], np.array([2**63], np.uint64)], ids=repr)
-def test_indices_beyond_int64_are_rejected_by_the_largest(make, indices):
+def test_error_for_indices_beyond_int64_names_the_largest(make, indices):
     acc = make.sparse("float32", None)
     with pytest.raises(gq.InvalidArgumentError, match=f"expected ids up to {2**63 - 1}, got {max(indices)}"):
         acc.apply_grad(indices, np.ones((len(indices), 1), np.float32))
 
 
-def test_lists_of_integers_that_no_type_holds_are_rejected_in_our_words(make):
+def test_overflowing_python_integers_raise_invalid_argument_error(make):
     acc = make.sparse("float32", None)
     with pytest.raises(gq.InvalidArgumentError, match=f"index of slice 1 is negative.*{-(2**70)}"):
         acc.apply_grad([1, -(2**70)], column(1, 2))
@@ -59,20 +59,20 @@ def test_lists_of_integers_that_no_type_holds_are_rejected_in_our_words(make):
 
 
 @pytest.mark.parametrize("indices", [np.array([3.0]), np.array([True])])
-def test_indices_array_of_a_wrong_dtype_is_an_invalid_dtype_error(make, indices):
+def test_non_integer_index_array_raises_invalid_dtype_error(make, indices):
     acc = make.sparse("float32", None)
     with pytest.raises(gq.InvalidDTypeError, match=str(indices.dtype)):
         acc.apply_grad(indices, column(1))
 
 
-def test_indices_uint64_below_the_limit_are_accepted(make):
+def test_uint64_indices_within_int64_are_accepted(make):
     acc = make.sparse("float32", None)
     acc.apply_grad(np.array([2**63 - 1], np.uint64), column(1))
     assert acc.take_grad(1, timeout=0).indices[0] == 2**63 - 1
 
 
 @pytest.mark.parametrize("values", [np.zeros((0,), np.float32), np.zeros((0, 1), np.float32), []])
-def test_indices_empty_list_is_an_empty_vector(make, values):
+def test_empty_index_list_gives_an_empty_gradient(make, values):
     acc = make.sparse("float32", (5, 1))
     assert acc.apply_grad([], values)
     taken = acc.take_grad(1, timeout=0)
@@ -89,14 +89,14 @@ def test_local_step_of_any_integer_width_is_accepted(make, step):
 @pytest.mark.parametrize(
     "step", [0.0, True, "0", np.array(0.0), np.float32(0), np.bool_(True), np.uint64(2**63), 2**63]
 )
-def test_local_step_that_is_no_integer_is_an_error(make, step):
+def test_non_int64_local_step_is_rejected(make, step):
     acc = make.sparse("float32", (5, 1))
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="local_step"):
         acc.apply_grad([0], column(1), local_step=step)
 
 
 @pytest.mark.parametrize("step", [[0], [], np.array([0]), np.array([[1]])], ids=repr)
-def test_local_step_that_is_no_scalar_is_an_error(make, step):
+def test_non_scalar_local_step_is_rejected(make, step):
     acc, dense = make.sparse("float32", (5, 1)), make.dense("float32", (1,))
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="local_step must be scalar"):
         acc.apply_grad([0], column(1), local_step=step)
@@ -105,7 +105,7 @@ def test_local_step_that_is_no_scalar_is_an_error(make, step):
 
 
 @pytest.mark.parametrize("values", [[[1.5], [2]], ((1.5,), (2,)), [np.array([1.5]), [2]]])
-def test_values_as_lists_are_converted_to_the_dtype(make, values):
+def test_value_lists_are_converted_to_the_dtype(make, values):
     acc = make.sparse("float32", (5, 1))
     acc.apply_grad([0, 1], values)
     taken = acc.take_grad(1, timeout=0)
@@ -121,7 +121,7 @@ def test_values_as_lists_are_converted_to_the_dtype(make, values):
     ],
     ids=str,
 )  # fmt: skip
-def test_values_as_lists_that_would_lose_their_kind_are_an_error(make, dtype, values):
+def test_value_lists_that_cannot_be_cast_safely_are_rejected(make, dtype, values):
     acc = make.sparse(dtype, None, reduction_type="SUM")
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError):
         acc.apply_grad(range(len(values)), values)
@@ -130,7 +130,7 @@ def test_values_as_lists_that_would_lose_their_kind_are_an_error(make, dtype, va
 @pytest.mark.parametrize(
     ("dtype", "values"), [("complex64", [[1]]), ("complex64", [[1.5]]), ("float16", [[3]]), ("float32", [[2**70]])]
 )
-def test_values_as_lists_that_gain_kind_are_converted(make, dtype, values):
+def test_value_lists_are_cast_to_float_or_complex(make, dtype, values):
     acc = make.sparse(dtype, None)
     acc.apply_grad([0], values)
     assert_same_bits(acc.take_grad(1, timeout=0).values, np.array(values, dtype))
@@ -158,7 +158,7 @@ FORMS = {
 @pytest.mark.parametrize("copy", [True, False])
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("indices", [[0, 2, 3], [3, 0, 2], [2, 0, 2]])
-def test_values_in_any_memory_layout_are_right(make, form, indices, copy):
+def test_values_in_any_memory_layout_give_correct_results(make, form, indices, copy):
     values = np.arange(12, dtype=np.float32).reshape(3, 4) + 1
     expected = np.zeros((5, 4), np.float32)
     np.add.at(expected, indices, values)
@@ -171,7 +171,7 @@ def test_values_in_any_memory_layout_are_right(make, form, indices, copy):
 
 @pytest.mark.parametrize("copy", [True, False])
 @pytest.mark.parametrize("form", FORMS)
-def test_dense_values_in_any_memory_layout_are_right(make, form, copy):
+def test_dense_values_in_any_memory_layout_give_correct_results(make, form, copy):
     values = np.arange(12, dtype=np.float32).reshape(3, 4)
     acc = make.dense("float32", (3, 4))
     acc.apply_grad(FORMS[form](values), copy=copy)
@@ -179,7 +179,7 @@ def test_dense_values_in_any_memory_layout_are_right(make, form, copy):
 
 
 class ArrayInterface:
-    """Something of a framework that NumPy can read through `__array_interface__`."""
+    """A framework tensor that NumPy reads through `__array_interface__`."""
 
     def __init__(self, array):
         self._array = array
@@ -187,7 +187,7 @@ class ArrayInterface:
 
 
 class DLPack:
-    """Something of a framework that NumPy can read through DLPack only."""
+    """A framework tensor that NumPy can read only through DLPack."""
 
     def __init__(self, array):
         self._array = array
@@ -200,7 +200,7 @@ class DLPack:
 
 
 @pytest.mark.parametrize("wrap", [ArrayInterface, DLPack])
-def test_arrays_of_a_framework_are_accepted_and_later_writes_change_nothing(make, wrap):
+def test_framework_tensors_are_accepted_and_copied(make, wrap):
     indices, values = np.array([7, 1, 3]), column(1, 2, 3)
     acc = make.sparse("float32", (10, 1))
     acc.apply_grad(wrap(indices), wrap(values))
@@ -209,7 +209,7 @@ def test_arrays_of_a_framework_are_accepted_and_later_writes_change_nothing(make
 
 
 @pytest.mark.parametrize("wrap", [ArrayInterface, DLPack])
-def test_arrays_of_a_framework_of_another_dtype_are_an_error(make, wrap):
+def test_framework_tensors_with_a_wrong_dtype_are_rejected(make, wrap):
     acc = make.sparse("float32", (10, 1))
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=r"float64.*float32|float32.*float64"):
         acc.apply_grad([1], wrap(np.ones((1, 1))))
@@ -218,7 +218,7 @@ def test_arrays_of_a_framework_of_another_dtype_are_an_error(make, wrap):
 
 
 class Slices:
-    """Slices of a framework: three attributes, nothing else."""
+    """A framework's `IndexedSlices`, with only the three required attributes."""
 
     def __init__(self, values, indices, dense_shape=None):
         self.values, self.indices, self.dense_shape = values, indices, dense_shape
@@ -232,7 +232,7 @@ def test_indexed_slices_are_applied_with_or_without_dense_shape(make, kind, dens
     assert_rows(acc.take_grad(1, timeout=0), [1, 3], [10, 30])
 
 
-def test_indexed_slices_of_a_wrong_dense_shape_are_an_error(make):
+def test_indexed_slices_with_a_wrong_dense_shape_are_rejected(make):
     acc = make.sparse("float32", (5, 1))
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="expected shape dim 0 to be 5, got 6"):
         acc.apply_indexed_slices_grad(gq.IndexedSlices(column(10), [1], [6, 1]))
@@ -250,7 +250,7 @@ def test_indexed_slices_has_the_fields_of_tensorflow(make):
 
 
 @pytest.mark.parametrize("bad", [None, 3, column(1), "slices"], ids=repr)
-def test_indexed_slices_that_are_none_are_an_error(make, bad):
+def test_apply_indexed_slices_grad_rejects_other_types(make, bad):
     acc = make.sparse("float32", (5, 1))
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError):
         acc.apply_indexed_slices_grad(bad)
@@ -259,8 +259,8 @@ def test_indexed_slices_that_are_none_are_an_error(make, bad):
 @pytest.mark.parametrize(
     "wrap", [lambda values: values, lambda values: [values], lambda values: (values,), lambda values: [[values]]]
 )
-def test_masked_values_are_rejected_also_in_a_list(make, wrap):
-    """Their mask would be lost, and what it hides count."""
+def test_masked_arrays_are_rejected_even_inside_a_list(make, wrap):
+    """Conversion would drop the mask, so the masked values would count."""
     acc = make.dense("float32")
     values = np.ma.array([1.0, 999.0], mask=[False, True], dtype="float32")
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="without a mask"):
@@ -268,7 +268,7 @@ def test_masked_values_are_rejected_also_in_a_list(make, wrap):
 
 
 def test_empty_arrays_at_any_address_are_accepted(make):
-    """NumPy calls them aligned wherever they lie."""
+    """NumPy flags an empty array as aligned regardless of its address."""
     acc, memory = make.sparse("float32", (None, 4)), bytearray(8)
     acc.apply_grad(np.frombuffer(memory, np.int64, 0, 1), np.frombuffer(memory, np.float32, 0, 1).reshape(0, 4))
     assert acc.take_grad(1, timeout=0).values.shape == (0, 4)
@@ -281,8 +281,8 @@ def test_half_precision_nan_keeps_its_payload_in_every_column(engine):
     assert_same_bits(acc.take_grad(1, timeout=0).values, values)
 
 
-def test_list_in_itself_is_rejected(make):
-    np.ma.array([1.0])  # once NumPy has loaded that, lists are looked through for masks
+def test_self_referential_list_is_rejected(make):
+    np.ma.array([1.0])  # Lists are searched for masked arrays only after `numpy.ma` is imported.
     values = []
     values.append(values)
     with pytest.raises(gq.InvalidArgumentError, match="expected an array"):
@@ -295,7 +295,7 @@ def test_list_in_itself_is_rejected(make):
      [2**64 + 5, 2**128 - 3], [5, -(2**64) - 3], [-3, 2**63 + 5]],
     ids=str,
 )  # fmt: skip
-def test_hashes_of_more_than_63_bits_are_rejected_with_a_line_that_works(make, ids):
+def test_error_for_ids_beyond_63_bits_suggests_a_working_fix(make, ids):
     acc = make.sparse("float32")
     with pytest.raises(gq.InvalidArgumentError, match="63 bits") as refusal:
         acc.apply_grad(ids, [[1.0], [1.0]])

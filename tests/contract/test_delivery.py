@@ -1,4 +1,4 @@
-"""Detached and delivered. What is cut off between the two is kept whole (docs/guarantees.md, "Take")."""
+"""A take interrupted during its merge leaves its round to the next take (docs/guarantees.md, "Take")."""
 
 import asyncio
 import threading
@@ -17,7 +17,7 @@ def _lose_one_delivery(acc, engine, values=(1.0, 3.0), error=MemoryError):
         acc.take_grad(len(values), timeout=0)
 
 
-def test_take_without_memory_for_the_result_raises_resource_exhausted_or_memory_error(acc, engine):
+def test_take_raises_memory_error_when_the_merge_runs_out_of_memory(acc, engine):
     accept(acc, [0], [1.0])
     with failing_merges(engine), pytest.raises(MemoryError):
         acc.take_grad(1, timeout=0)
@@ -25,12 +25,12 @@ def test_take_without_memory_for_the_result_raises_resource_exhausted_or_memory_
 
 @only_local("in a server only a lack of memory cuts a merge off")
 @pytest.mark.parametrize("error", [MemoryError, KeyboardInterrupt, SystemExit, RuntimeError])
-def test_take_interrupted_during_the_merge_keeps_the_step_advanced_and_the_round(acc, engine, error):
+def test_interrupted_merge_advances_the_step_and_keeps_the_round(acc, engine, error):
     _lose_one_delivery(acc, engine, error=error)
     assert (acc.global_step, acc.num_accumulated(), acc.num_undelivered) == (1, 0, 1)
 
 
-def test_next_take_gets_that_round_and_only_that_one_without_a_further_step(acc, engine):
+def test_next_take_gets_only_the_undelivered_round_and_keeps_the_step(acc, engine):
     _lose_one_delivery(acc, engine)
     accept(acc, [0], [100.0])
     again = acc.take_grad(1, timeout=0)
@@ -42,18 +42,18 @@ def test_next_take_gets_that_round_and_only_that_one_without_a_further_step(acc,
 
 
 @pytest.mark.parametrize("number", [1, 3, 2**40])
-def test_next_take_gets_it_whatever_its_num_required(acc, engine, number):
+def test_next_take_gets_the_undelivered_round_for_any_num_required(acc, engine, number):
     _lose_one_delivery(acc, engine)
     assert_rows(acc.take_grad(number, timeout=0), [0], [2.0])
 
 
-def test_next_take_gets_it_whole_even_if_exact(make, engine):
+def test_exact_take_gets_the_whole_undelivered_round(make, engine):
     acc = make.sparse("float32", (5, 1), compact=False)
     _lose_one_delivery(acc, engine)
     assert acc.take_grad(1, timeout=0, exact=True).num_gradients == 2
 
 
-def test_undelivered_round_failing_again_stays_in_front(acc, engine):
+def test_undelivered_round_stays_first_after_repeated_failures(acc, engine):
     _lose_one_delivery(acc, engine)
     accept(acc, [0], [100.0])
     for _ in range(3):
@@ -64,7 +64,7 @@ def test_undelivered_round_failing_again_stays_in_front(acc, engine):
 
 
 @pytest.mark.no_ray
-def test_undelivered_round_goes_to_a_take_that_waits_already(acc, engine):
+def test_undelivered_round_goes_to_a_waiting_take(acc, engine):
     gates = GatedMerges(engine)
     with gates:
         first = acc.submit_take(1)
@@ -82,7 +82,7 @@ def test_undelivered_round_goes_to_a_take_that_waits_already(acc, engine):
 
 
 @pytest.mark.no_ray
-def test_two_rounds_undelivered_at_once_are_counted_and_come_back_in_order(acc, engine):
+def test_two_undelivered_rounds_are_counted_and_delivered_in_order(acc, engine):
     gates = GatedMerges(engine)
     with gates:
         takes = [acc.submit_take(1), acc.submit_take(1)]
@@ -112,7 +112,7 @@ def test_gradients_of_the_old_step_are_stale_while_a_round_is_undelivered(acc, e
     accept(acc, [0], [1.0], local_step=1)
 
 
-def test_discard_leaves_undelivered_rounds(acc, engine):
+def test_discard_keeps_undelivered_rounds(acc, engine):
     _lose_one_delivery(acc, engine)
     accept(acc, [0], [100.0])
     assert acc.discard() == 1
@@ -126,7 +126,7 @@ def test_close_reports_undelivered_and_open_gradients_as_discarded(acc, engine):
     assert acc.close() == 3
 
 
-def test_delivery_of_a_future_that_fails_keeps_the_round(acc, engine):
+def test_failed_merge_in_submit_take_keeps_the_round(acc, engine):
     with failing_merges(engine):
         future = acc.submit_take(1)
         accept(acc, [0], [1.0])
@@ -137,7 +137,7 @@ def test_delivery_of_a_future_that_fails_keeps_the_round(acc, engine):
 
 
 async def cancelled_during(merges, acc):
-    """Take one gradient in a coroutine that is cancelled when its merge has begun."""
+    """Start an async take of one gradient, and cancel it once its merge has begun."""
     task = asyncio.ensure_future(acc.take_grad_async(1))
     await asyncio.sleep(0)
     accept(acc, [0], [5.0])
@@ -161,7 +161,7 @@ def test_async_take_cancelled_during_the_merge_keeps_the_round(acc, engine):
 
 
 @pytest.mark.no_ray
-def test_async_take_cancelled_during_the_merge_is_known_to_the_next_call(acc, engine):
+def test_close_counts_the_round_of_an_async_take_cancelled_during_the_merge(acc, engine):
     async def cancel_during_the_merge():
         await cancelled_during(merges, acc)
         opening = threading.Timer(0.05, merges.gate.set)
@@ -182,7 +182,7 @@ def test_dense_take_interrupted_during_the_merge_keeps_the_round(make, engine):
     np.testing.assert_array_equal(acc.take_grad(9, timeout=0), [1, 2])
 
 
-def test_take_that_ends_before_it_is_detached_changes_nothing(acc):
+def test_timed_out_or_cancelled_take_changes_nothing(acc):
     accept(acc, [0], [1.0])
     with unchanged(acc), pytest.raises(gq.DeadlineExceededError):
         acc.take_grad(2, timeout=0.01)

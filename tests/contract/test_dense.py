@@ -1,4 +1,4 @@
-"""The dense sibling (docs/accumulator.md, "Dense gradients")."""
+"""The dense `ConditionalAccumulator` (docs/accumulator.md, "Dense gradients")."""
 
 import numpy as np
 import pytest
@@ -59,7 +59,7 @@ def test_dense_sum_is_bitwise_identical_to_additions_in_order(make, dtype, optio
     assert_same_bits(acc.take_grad(9, timeout=0), (real / real.dtype.type(9)).view(wide).astype(dtype))
 
 
-def test_dense_negative_zero_stays(make):
+def test_dense_negative_zero_is_preserved(make):
     acc = make.dense("float32", (1,))
     add(acc, [-0.0], [-0.0])
     assert np.signbit(acc.take_grad(1, timeout=0)[0])
@@ -73,30 +73,30 @@ def test_dense_gradient_is_converted_to_the_dtype(acc, value):
     assert_same_bits(acc.take_grad(1, timeout=0), np.ones((2, 3), np.float32))
 
 
-def test_dense_integers_of_64_bits_are_rounded_once_to_bfloat16(make):
+def test_dense_int64_values_are_rounded_once_to_bfloat16(make):
     acc = make.dense("bfloat16", (2,))
-    add(acc, np.array([2**62 + 2**54 + 1, -(2**62) - 2**54 - 1]))  # a little more than halfway between two of them
+    add(acc, np.array([2**62 + 2**54 + 1, -(2**62) - 2**54 - 1]))  # just past a tie between two bfloat16 values
     assert acc.take_grad(1, timeout=0).astype(np.float64).tolist() == [2**62 + 2**55, -(2**62) - 2**55]
 
 
 @pytest.mark.parametrize("value", [np.ones((2, 3), np.complex64), [["a"] * 3] * 2, None, np.ones((2, 3), object)])
-def test_dense_gradient_that_would_lose_its_kind_is_an_error(acc, value):
+def test_dense_gradient_that_cannot_be_cast_safely_is_rejected(acc, value):
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError):
         acc.apply_grad(value)
 
 
-def test_dense_gradient_of_a_wrong_shape_is_an_error(acc):
+def test_dense_gradient_with_a_wrong_shape_is_rejected(acc):
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=r"Shape mismatch: expected \[2,3\], got \[2,4\]"):
         acc.apply_grad(np.ones((2, 4), np.float32))
 
 
 @pytest.mark.parametrize("shape", [(), (2,), (2, 3, 1), (3, 2)])
-def test_dense_gradient_of_another_rank_is_an_error(acc, shape):
+def test_dense_gradient_with_a_wrong_rank_or_transposed_shape_is_rejected(acc, shape):
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=r"Shape mismatch: expected \[2,3\]"):
         acc.apply_grad(np.ones(shape, np.float32))
 
 
-def test_dense_unknown_dims_are_fixed_by_the_round(make):
+def test_dense_unknown_dims_are_set_by_the_first_gradient_of_a_round(make):
     for declared in (None, (None, 2)):
         acc = make.dense("float32", declared)
         add(acc, np.ones((3, 2), np.float32))
@@ -124,14 +124,14 @@ def test_dense_take_waits_and_times_out(acc):
     np.testing.assert_array_equal(taken, np.ones((2, 3)))
 
 
-def test_dense_exact_takes_the_first_ones(make):
+def test_dense_exact_take_returns_the_oldest_gradients(make):
     acc = make.dense("float32", (1,), compact=False)
     add(acc, [1.0], [2.0], [9.0])
     np.testing.assert_array_equal(acc.take_grad(2, timeout=0, exact=True), [1.5])
     np.testing.assert_array_equal(acc.take_grad(1, timeout=0), [9.0])
 
 
-def test_dense_exact_on_a_running_sum_is_an_error(acc):
+def test_dense_exact_take_requires_compact_false(acc):
     add(acc, np.ones((2, 3), np.float32))
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="compact=False"):
         acc.take_grad(1, timeout=0, exact=True)
@@ -154,7 +154,7 @@ def test_dense_rounds_steps_and_futures_work_as_in_the_sparse_class(acc):
     add(acc, np.ones((2, 3), np.float32))
     rounds = acc.rounds(1)
     assert next(rounds).shape == (2, 3)
-    assert acc.published_step == 1  # of the take before
+    assert acc.published_step == 1  # `rounds` published the step of the previous take.
     with pytest.raises(gq.DeadlineExceededError):
         next(acc.rounds(1, timeout=0))
     add(acc, np.ones((2, 3), np.float32))
@@ -167,12 +167,12 @@ def test_dense_rounds_steps_and_futures_work_as_in_the_sparse_class(acc):
     assert acc.last_sequence("w") == 4
 
 
-def test_dense_class_has_no_slices(acc):
+def test_dense_accumulator_has_no_indexed_slices_methods(acc):
     assert not hasattr(acc, "take_indexed_slices_grad")
     assert not hasattr(acc, "apply_indexed_slices_grad")
 
 
-def test_dense_empty_array_is_a_gradient(make):
+def test_dense_empty_array_counts_as_a_gradient(make):
     acc = make.dense("float32", (0, 3))
     add(acc, np.zeros((0, 3), np.float32))
     assert acc.take_grad(1, timeout=0).shape == (0, 3)

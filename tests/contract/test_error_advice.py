@@ -1,4 +1,4 @@
-"""Errors say what to do. TensorFlow's own message comes first where we promise it, and then the advice."""
+"""Errors say what to do. Where we promise TensorFlow's message, the advice follows that message."""
 
 import re
 
@@ -33,7 +33,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("what", REFUSED)
-def test_rejection_of_a_sparse_call_says_what_to_do(make, what):
+def test_rejected_sparse_call_says_what_to_do(make, what):
     acc = make.sparse("float32", (10, 1))
     call, words = REFUSED[what]
     pattern = "^" + re.escape(words).replace(re.escape(".*"), ".*")
@@ -41,7 +41,7 @@ def test_rejection_of_a_sparse_call_says_what_to_do(make, what):
         call(acc)
 
 
-def test_values_without_rows_in_a_round_that_has_them_expect_what_to_write(make):
+def test_1d_values_in_a_round_of_2d_values_suggest_adding_an_axis(make):
     acc = make.sparse("float32", None)
     acc.apply_grad([1], [[1.0]])
     words = r"^Shape mismatch: expected values rank 2, got 1; .*pass values\[:, None\]$"
@@ -51,13 +51,13 @@ def test_values_without_rows_in_a_round_that_has_them_expect_what_to_write(make)
     assert acc.apply_grad([1, 2], values[:, None])
 
 
-def test_id_of_a_table_without_rows_expect_that_it_has_none(make):
+def test_error_for_a_table_with_zero_rows_says_it_has_no_ids(make):
     acc = make.sparse("float32", (0, 1))
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=r"exceeded 0; a table of 0 rows has no ids$"):
         acc.apply_grad([0], [[1.0]])
 
 
-def test_sparse_call_on_a_dense_accumulator_expect_the_class_to_use(make):
+def test_sparse_call_on_a_dense_accumulator_suggests_the_sparse_class(make):
     acc = make.dense("float32", (1,))
     words = r"^local_step must be scalar, got \[\[1.0\]\]; for \(indices, values\), use a SparseConditionalAccumulator$"
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=words):
@@ -68,7 +68,7 @@ GRADIENT = np.array([[1.0], [2.0]], np.float32), np.array([3, 5])
 
 
 @pytest.mark.parametrize("gradient", [GRADIENT, [part.tolist() for part in GRADIENT]], ids=["arrays", "lists"])
-def test_values_before_indices_expect_the_order_and_no_cast(make, gradient):
+def test_swapped_indices_and_values_suggest_the_order_instead_of_a_cast(make, gradient):
     acc = make.sparse("float32", (10, 1))
     group = make.group({"emb": gq.SparseSpec("float32", (10, 1))})
     words = (
@@ -82,14 +82,14 @@ def test_values_before_indices_expect_the_order_and_no_cast(make, gradient):
         group.apply({"emb": tuple(gradient)})
 
 
-def test_values_before_indices_when_both_are_integers_expect_the_order(make):
+def test_swapped_indices_and_integer_values_suggest_the_order(make):
     acc = make.sparse("int64", (10, 1), reduction_type="SUM")
     words = r"received shape: \[2,1\]; indices and values look swapped: expected \(indices, values\)$"
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=words):
         acc.apply_grad([[1], [2]], [3, 5])
 
 
-def test_ids_and_values_of_a_batch_of_several_dims_expect_their_right_shapes(make):
+def test_multidimensional_batch_suggests_reshaping(make):
     acc = make.sparse("float32", (10, 2))
     words = (
         r"received shape: \[4,3\]; for a multidimensional batch, reshape indices to \[n\] and values to \[n, \*row\]$"
@@ -98,20 +98,20 @@ def test_ids_and_values_of_a_batch_of_several_dims_expect_their_right_shapes(mak
         acc.apply_grad(np.ones((4, 3), int), np.ones((4, 3, 2), np.float32))
 
 
-def test_ids_of_several_dims_with_an_array_of_floats_expect_no_word_of_the_order(make):
+def test_2d_indices_with_float_values_are_not_reported_as_swapped(make):
     acc = make.sparse("float32", (10, 2))
-    element_wise = np.array([[3, 0], [3, 1], [5, 0]]), np.ones(3, np.float32)  # such as those of a tf.SparseTensor
+    element_wise = np.array([[3, 0], [3, 1], [5, 0]]), np.ones(3, np.float32)  # as in a tf.SparseTensor
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=r"received shape: \[3,2\]$"):
         acc.apply_grad(*element_wise)
 
 
-def test_ids_of_floats_with_rows_of_integers_expect_no_word_of_the_order(make):
+def test_float_indices_with_integer_rows_are_not_reported_as_swapped(make):
     acc = make.sparse("float32", (10, 1))
     with unchanged(acc), pytest.raises(gq.InvalidDTypeError, match=r"^indices: expected integers, got float64$"):
         acc.apply_grad(np.array([3.0, 5.0]), [[1], [2]])
 
 
-def test_array_that_numpy_made_of_no_ids_expect_what_to_give_instead(make):
+def test_empty_float_index_array_suggests_an_empty_list(make):
     acc = make.sparse("float32", (10, 1))
     with unchanged(acc), pytest.raises(gq.InvalidDTypeError, match=r"got float64; for an empty gradient, pass \[\]$"):
         acc.apply_grad(np.array([]), np.ones((0, 1), np.float32))
@@ -119,7 +119,7 @@ def test_array_that_numpy_made_of_no_ids_expect_what_to_give_instead(make):
 
 
 @pytest.mark.parametrize("on_full", ["raise", "block"])
-def test_gradient_above_the_whole_budget_expect_no_advice_to_take_first(make, on_full):
+def test_gradient_larger_than_max_bytes_does_not_suggest_a_take(make, on_full):
     acc = make.sparse("float32", max_bytes=8, on_full=on_full)
     with unchanged(acc), pytest.raises(gq.ResourceExhaustedError, match=r"the gradient alone exceeds max_bytes$"):
         acc.apply_grad([0], [[1.0]])
@@ -134,7 +134,7 @@ SPARSE = {
 
 
 @pytest.mark.parametrize("gradient", SPARSE)
-def test_sparse_gradient_for_a_dense_member_or_accumulator_expect_what_it_takes(make, gradient):
+def test_sparse_gradient_for_a_dense_member_or_accumulator_suggests_a_fix(make, gradient):
     group, acc = make.group({"bias": gq.DenseSpec("float32")}), make.dense("float32")
     words = "grad: expected a dense array, got a sparse gradient; "
     with pytest.raises(

@@ -1,4 +1,4 @@
-"""Errors are ours and the built-in's, and pickle with their attributes (docs/guarantees.md, "Errors")."""
+"""Errors also subclass built-in exceptions, and pickle with their attributes (docs/guarantees.md, "Errors")."""
 
 import concurrent.futures
 import copy
@@ -23,7 +23,7 @@ BASES = {
 
 
 @pytest.mark.parametrize("error", BASES, ids=lambda error: error.__name__)
-def test_error_is_a_gradquorum_error_and_the_built_in_s(error):
+def test_error_subclasses_gradquorum_error_and_a_builtin(error):
     assert issubclass(error, gq.GradQuorumError)
     assert issubclass(error, BASES[error])
 
@@ -33,7 +33,7 @@ def test_invalid_dtype_error_is_an_invalid_argument_error():
     assert issubclass(gq.InvalidDTypeError, ValueError)
 
 
-def test_warning_is_a_user_warning():
+def test_stale_gradient_warning_is_a_user_warning():
     assert issubclass(gq.StaleGradientWarning, UserWarning)
     assert not issubclass(gq.StaleGradientWarning, gq.GradQuorumError)
 
@@ -122,7 +122,7 @@ def test_result_survives_pickling_with_its_attributes(make):
 
 
 @pytest.mark.parametrize("protocol", range(pickle.HIGHEST_PROTOCOL + 1))
-def test_result_of_a_group_survives_pickling_with_its_attributes(protocol):
+def test_group_result_survives_pickling_with_its_attributes(protocol):
     group = gq.AccumulatorGroup({"emb": gq.SparseSpec("float32", (5, 1)), "bias": gq.DenseSpec("float32", (2,))})
     group.apply({"emb": ([3], [[2.0]]), "bias": [4.0, 5.0]}, worker="w")
     clone = pickle.loads(pickle.dumps(group.take(1), protocol))
@@ -138,7 +138,7 @@ def test_slices_survive_pickling():
 
 
 @only_local("handles on a server pickle")
-def test_local_handle_does_not_pickle_and_names_target(make):
+def test_pickling_a_local_handle_raises_and_suggests_a_target(make):
     for made in (make.sparse(), make.dense(), make.group({"x": gq.DenseSpec("float32", (1,))})):
         with pytest.raises(TypeError, match="target="):
             pickle.dumps(made)

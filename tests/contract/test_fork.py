@@ -102,7 +102,7 @@ with contextlib.ExitStack() as stack:
     "house", ["local", *(pytest.param(one, marks=pytest.mark.linux) for one in ("hosted", "process"))]
 )
 @pytest.mark.slow
-def test_forked_child_that_ends_inside_of_with_blocks_ends_as_it_wants_and_closes_nothing(house):
+def test_forked_child_exiting_inside_with_blocks_keeps_its_status_and_closes_nothing(house):
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", ENDS_INSIDE, house]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert done.stdout.split() == ["7", "False", "1"], done.stderr
@@ -110,7 +110,7 @@ def test_forked_child_that_ends_inside_of_with_blocks_ends_as_it_wants_and_close
 
 @pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
-def test_inherited_takes_can_be_dropped_in_a_forked_child_whose_parent_was_in_a_call():
+def test_forked_child_can_drop_inherited_takes_while_the_lock_is_held():
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", ENDS_WHILE_LOCKED]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert done.stdout.split() == ["0", "True"], done.stderr
@@ -118,7 +118,7 @@ def test_inherited_takes_can_be_dropped_in_a_forked_child_whose_parent_was_in_a_
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 def test_local_accumulator_in_a_forked_child_raises_and_the_parent_continues(engine):
-    # Forking beside the library's own threads is what DeprecationWarning is about: it is on purpose here.
+    # The script forks on purpose while the library's threads run, which causes a DeprecationWarning.
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", SCRIPT, engine]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert done.stdout.split() == ["0", "2.0", "1"], done.stderr

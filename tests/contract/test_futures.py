@@ -32,7 +32,7 @@ def run(coroutine):
     return asyncio.run(asyncio.wait_for(coroutine, TIMEOUT))
 
 
-def test_submit_take_returns_a_concurrent_future_that_is_served(acc):
+def test_submit_take_returns_a_future_that_completes_at_the_quorum(acc):
     future = acc.submit_take(2)
     assert isinstance(future, concurrent.futures.Future)
     accept(acc, [0], [1.0])
@@ -42,7 +42,7 @@ def test_submit_take_returns_a_concurrent_future_that_is_served(acc):
     assert concurrent.futures.wait([future], TIMEOUT).done == {future}
 
 
-def test_submit_take_cancelled_before_it_is_detached_changes_nothing(acc):
+def test_cancelling_a_waiting_future_changes_nothing(acc):
     accept(acc, [0], [1.0])
     with unchanged(acc):
         future = acc.submit_take(2)
@@ -54,7 +54,7 @@ def test_submit_take_cancelled_before_it_is_detached_changes_nothing(acc):
     assert acc.num_accumulated() == 2
 
 
-def test_submit_take_cancelled_by_two_threads_at_once_is_cancelled_for_both(acc):
+def test_concurrent_cancel_returns_true_in_both_threads(acc):
     future = acc.submit_take(1)
     withdraw, others = future.withdraw, []
 
@@ -70,21 +70,21 @@ def test_submit_take_cancelled_by_two_threads_at_once_is_cancelled_for_both(acc)
 
 
 @pytest.mark.parametrize("target", [name for name in TARGETS if name != "ray"], indirect=True)
-def test_submit_take_whose_cancel_ctrl_c_interrupted_at_any_function_ends(acc):
+def test_future_finishes_when_cancel_is_interrupted_at_any_point(acc):
     entry, was_cut_off = 0, True
     while was_cut_off:
         future = acc.submit_take(1)
         was_cut_off = cut_off(future.cancel, entry)
         accept(acc, [0], [1.0])
         with contextlib.suppress(concurrent.futures.CancelledError):
-            future.result(TIMEOUT)  # this also frees a lock of the standard library's future that Ctrl-C left behind
+            future.result(TIMEOUT)  # This also releases the future's lock if Ctrl-C left it held.
         acc.discard()
         entry += 1
     assert entry > 5
 
 
 @pytest.mark.no_ray
-def test_submit_take_cannot_be_cancelled_once_detached(acc, engine):
+def test_future_cannot_be_cancelled_after_the_quorum_is_reached(acc, engine):
     with GatedMerges(engine) as merges:
         future = acc.submit_take(1)
         accept(acc, [0], [1.0])
@@ -96,7 +96,7 @@ def test_submit_take_cannot_be_cancelled_once_detached(acc, engine):
     assert not future.cancel()
 
 
-def test_submit_take_times_out_by_itself(acc):
+def test_submit_take_times_out(acc):
     future = acc.submit_take(2, timeout=0.02)
     with pytest.raises(gq.DeadlineExceededError) as caught:
         future.result(TIMEOUT)
@@ -112,14 +112,14 @@ def test_submit_take_with_timeout_zero_does_not_wait(acc):
     assert acc.submit_take(1, timeout=0).result(TIMEOUT).num_gradients == 1
 
 
-def test_submit_take_timing_out_serves_the_next(acc):
+def test_timed_out_future_unblocks_the_next_take(acc):
     first, second = acc.submit_take(5, timeout=0.05), acc.submit_take(1)
     accept(acc, [0], [1.0])
     assert second.result(TIMEOUT).num_gradients == 1
     assert isinstance(first.exception(TIMEOUT), gq.DeadlineExceededError)
 
 
-def test_submit_take_exact_gives_the_first_ones(make):
+def test_exact_submit_take_returns_the_oldest_gradients(make):
     acc = make.sparse("float32", (5, 1), compact=False)
     for value in (1, 2, 3):
         accept(acc, [0], [value])
@@ -127,10 +127,10 @@ def test_submit_take_exact_gives_the_first_ones(make):
 
 
 @pytest.mark.no_ray
-def test_submit_take_merges_in_the_library_s_thread_not_in_the_applier_s(acc, engine):
+def test_submit_take_merges_in_a_background_thread(acc, engine):
     with GatedMerges(engine) as merges:
         future = acc.submit_take(1)
-        accept(acc, [0], [1.0])  # would block here if it merged
+        accept(acc, [0], [1.0])  # This call would block if it ran the merge.
         assert not future.done()
         merges.gate.set()
         future.result(TIMEOUT)
@@ -149,7 +149,7 @@ def test_submit_take_callback_may_use_the_accumulator(acc):
     assert seen == [(1, True, 1)]
 
 
-def test_submit_take_callback_that_exits_its_thread_ends_no_other_call(acc, run_thread):
+def test_system_exit_in_a_callback_does_not_affect_other_takes(acc, run_thread):
     others, called = [], threading.Event()
 
     def callback(_):
@@ -166,7 +166,7 @@ def test_submit_take_callback_that_exits_its_thread_ends_no_other_call(acc, run_
 
 
 @only_local("a take that a server is asked for waits in a thread of its own")
-def test_submit_take_many_waiting_at_once_need_no_thread_each(acc):
+def test_waiting_futures_do_not_need_a_thread_each(acc):
     before = threading.active_count()
     futures = [acc.submit_take(1) for _ in range(200)]
     assert threading.active_count() - before <= 16
@@ -175,7 +175,7 @@ def test_submit_take_many_waiting_at_once_need_no_thread_each(acc):
     assert [float(future.result(TIMEOUT).values[0, 0]) for future in futures] == list(range(200))
 
 
-def test_submit_take_on_a_closed_accumulator_raises_closed(acc):
+def test_submit_take_raises_after_close(acc):
     acc.close()
     with pytest.raises(gq.ClosedError):
         acc.submit_take(1)
@@ -204,7 +204,7 @@ def test_async_take_does_not_block_the_event_loop(acc):
     assert run(both()).num_gradients == 1
 
 
-def test_async_take_applied_to_from_another_thread_is_served(acc, run_thread):
+def test_async_take_is_served_by_an_apply_from_another_thread(acc, run_thread):
     def later():
         wait_for_waiters(acc, 1)
         accept(acc, [0], [1.0])
@@ -220,9 +220,9 @@ def test_async_take_times_out(acc):
         run(acc.take_grad_async(1, timeout=0))
 
 
-def test_async_take_that_times_out_keeps_nothing_of_its_caller(acc):
+def test_timed_out_async_take_keeps_no_reference_to_the_caller_frame(acc):
     class Batch:
-        """What only the frame of the caller refers to."""
+        """An object that only the caller's frame refers to."""
 
     async def step():
         batch = Batch()
@@ -233,7 +233,7 @@ def test_async_take_that_times_out_keeps_nothing_of_its_caller(acc):
     async def steps():
         for _ in range(5):
             await step()
-        # The threads that told them may hold the errors a little longer, and the loop must keep running meanwhile.
+        # The threads that set the errors may hold them a little longer, and the loop must keep running meanwhile.
         await asyncio.to_thread(wait_until, lambda: not any(batch() for batch in batches), "that all batches are freed")
         return [batch() for batch in batches]
 
@@ -246,7 +246,7 @@ def test_async_take_that_times_out_keeps_nothing_of_its_caller(acc):
         gc.enable()
 
 
-def test_async_take_cancelled_before_it_is_detached_changes_nothing(acc):
+def test_cancelling_a_waiting_async_take_changes_nothing(acc):
     async def cancel():
         task = asyncio.ensure_future(acc.take_grad_async(2))
         await asyncio.sleep(0)
@@ -258,10 +258,10 @@ def test_async_take_cancelled_before_it_is_detached_changes_nothing(acc):
     with unchanged(acc):
         run(cancel())
     accept(acc, [0], [1.0])
-    assert (acc.num_accumulated(), acc.global_step) == (2, 0)  # nobody waits any more
+    assert (acc.num_accumulated(), acc.global_step) == (2, 0)  # No take is waiting anymore.
 
 
-def test_async_takes_are_first_in_first_out_with_the_others(acc):
+def test_async_takes_share_the_fifo_queue_with_other_takes(acc):
     async def takes():
         first = asyncio.ensure_future(acc.take_grad_async(1))
         await asyncio.sleep(0)
@@ -273,12 +273,12 @@ def test_async_takes_are_first_in_first_out_with_the_others(acc):
     assert run(takes()) == (1.0, 2.0)
 
 
-def test_async_take_raises_bad_arguments(acc):
+def test_async_take_rejects_invalid_arguments(acc):
     with pytest.raises(gq.InvalidArgumentError, match="num_required"):
         run(acc.take_grad_async(0))
 
 
-def test_async_take_ended_by_close_is_cancelled(acc):
+def test_close_cancels_an_async_take(acc):
     async def close():
         task = asyncio.ensure_future(acc.take_grad_async(1))
         await asyncio.sleep(0)
@@ -289,7 +289,7 @@ def test_async_take_ended_by_close_is_cancelled(acc):
         run(close())
 
 
-def test_async_take_of_the_dense_class_and_of_a_group(make):
+def test_async_take_works_for_dense_accumulators_and_groups(make):
     dense = make.dense("float32", (1,))
     dense.apply_grad([4.0])
     np.testing.assert_array_equal(run(dense.take_grad_async(1)), [4])
@@ -301,7 +301,7 @@ def test_async_take_of_the_dense_class_and_of_a_group(make):
     np.testing.assert_array_equal(run(group.take_async(1))["bias"], [4])
 
 
-def test_submit_take_whose_cancel_was_interrupted_before_it_told_anybody_is_told_later(make, monkeypatch):
+def test_future_notifies_its_waiters_after_an_interrupted_cancel(make, monkeypatch):
     notify, interrupts = TakeFuture.set_running_or_notify_cancel, []
 
     def interrupted(future):

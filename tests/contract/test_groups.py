@@ -1,4 +1,4 @@
-"""A group is one round with several members (docs/guarantees.md, "Construction")."""
+"""A group is one accumulator with several members (docs/guarantees.md, "Construction")."""
 
 import pickle
 
@@ -52,7 +52,7 @@ def test_group_accepts_slices_tuples_and_parts(group, emb):
     assert taken.num_gradients == 1
 
 
-def test_group_member_left_out_is_an_empty_contribution(group):
+def test_omitted_member_contributes_nothing(group):
     group.apply({"emb": ([1], column(4))})
     group.apply({"bias": [1.0, 2.0]})
     group.apply({})
@@ -62,7 +62,7 @@ def test_group_member_left_out_is_an_empty_contribution(group):
     assert taken.num_gradients == 3
 
 
-def test_group_mean_of_a_dense_member_divides_by_the_gradients_that_carried_it(make):
+def test_dense_member_mean_divides_by_the_gradients_that_included_it(make):
     group = make.group(
         {"mean": gq.DenseSpec("float32", (1,)), "by_count": gq.DenseSpec("float32", (1,), "MEAN_BY_COUNT")}
     )
@@ -74,7 +74,7 @@ def test_group_mean_of_a_dense_member_divides_by_the_gradients_that_carried_it(m
     np.testing.assert_array_equal(taken["by_count"], [2])
 
 
-def test_group_member_of_nobody_is_empty_or_zero(group):
+def test_member_omitted_by_all_gradients_is_empty_or_zero(group):
     group.apply({})
     taken = group.take(1, timeout=0)
     assert taken["emb"].values.shape == (0, 1)
@@ -89,13 +89,13 @@ def test_group_member_of_nobody_is_empty_or_zero(group):
      ([{"emb": ([], [])}], ["bias"]), ([{"emb": ([1], column(0))}, {"bias": [1.0, 2.0]}], [])],
     ids=["nobody", "zeros", "zero row", "no rows", "empty lists", "both"],
 )  # fmt: skip
-def test_group_take_says_which_members_all_gradients_left_out(group, gradients, untouched):
+def test_untouched_lists_the_members_omitted_by_all_gradients(group, gradients, untouched):
     for gradient in gradients:
         group.apply(gradient)
     taken = group.take(len(gradients), timeout=0)
     assert sorted(taken.untouched) == untouched
     assert pickle.loads(pickle.dumps(taken.clip_by_norm(1.0))).untouched == taken.untouched
-    group.apply(taken, local_step=None)  # as micro-batches that were merged: what they left out stays left out
+    group.apply(taken, local_step=None)  # Reapplying a result, as with micro-batches, keeps its members omitted.
     group.apply({"bias": [4.0, 4.0]}, local_step=None)
     again = group.take(2, timeout=0)
     assert again.untouched == taken.untouched - {"bias"}
@@ -109,7 +109,7 @@ def test_group_take_says_which_members_all_gradients_left_out(group, gradients, 
      {"emb": "rows"}, {0: [1.0]}],
     ids=str,
 )  # fmt: skip
-def test_group_apply_of_which_one_member_is_bad_changes_nothing(group, bad):
+def test_group_apply_with_one_invalid_member_changes_nothing(group, bad):
     good = {"emb": ([1], column(4)), "bias": [1.0, 2.0]}
     with unchanged(group), pytest.raises(gq.InvalidArgumentError, match=str(next(iter(bad)))):
         group.apply({**good, **bad})
@@ -120,19 +120,19 @@ def test_group_apply_of_which_one_member_is_bad_changes_nothing(group, bad):
 
 
 @pytest.mark.parametrize("member", SPECS)
-def test_group_apply_of_a_member_without_a_gradient_says_to_leave_it_out(group, member):
+def test_none_as_a_member_gradient_suggests_omitting_the_member(group, member):
     with unchanged(group), pytest.raises(gq.InvalidArgumentError, match=f"{member}: .*got None; omit a member"):
         group.apply({member: None})
 
 
 @pytest.mark.parametrize("bad", [None, [1.0], "emb", 3])
-def test_group_apply_of_no_mapping_is_an_error(group, bad):
+def test_group_apply_rejects_a_non_mapping(group, bad):
     with unchanged(group), pytest.raises(gq.InvalidArgumentError):
         group.apply(bad)
 
 
 @pytest.mark.parametrize("members", [{}, None, {"emb": "float32"}, {1: gq.DenseSpec("float32", (1,))}, [1]])
-def test_group_of_bad_members_raises(make, members):
+def test_group_rejects_invalid_members(make, members):
     with pytest.raises(gq.InvalidArgumentError):
         make.group(members)
 
@@ -143,7 +143,7 @@ def test_group_of_bad_members_raises(make, members):
      (gq.SparseSpec, ("int32", (1,), "MEAN"), gq.InvalidArgumentError),
      (gq.DenseSpec, ("float32", (1,), "mean"), gq.InvalidArgumentError)],
 )  # fmt: skip
-def test_group_spec_is_checked(make, spec, arguments, error):
+def test_invalid_member_spec_is_rejected(make, spec, arguments, error):
     with pytest.raises(error):
         make.group({"x": spec(*arguments)})
 
@@ -160,7 +160,7 @@ def test_group_stale_duplicate_and_skipped_gradients_touch_no_member(make):
     np.testing.assert_array_equal(taken["bias"], [1, 0])
 
 
-def test_group_takes_all_members_in_one_decision(group, run_thread):
+def test_group_takes_all_members_atomically(group, run_thread):
     take = run_thread(group.take, 2)
     wait_for_waiters(group, 1)
     for value in (1, 3):
@@ -173,7 +173,7 @@ def test_group_takes_all_members_in_one_decision(group, run_thread):
 
 
 @pytest.mark.parametrize("kind", ["sparse", "dense"])
-def test_group_interrupted_in_the_merge_of_one_member_keeps_the_round_whole(group, engine, kind):
+def test_interrupted_merge_of_one_member_keeps_the_whole_round(group, engine, kind):
     offer(group, 1)
     with failing_merges(engine, kind=kind), pytest.raises(MemoryError):
         group.take(1, timeout=0)
@@ -184,7 +184,7 @@ def test_group_interrupted_in_the_merge_of_one_member_keeps_the_round_whole(grou
     np.testing.assert_array_equal(taken["bias"], [1, 0])
 
 
-def test_group_exact(make):
+def test_group_exact_take_returns_the_oldest_gradients(make):
     group = make.group(SPECS, compact=False)
     for value in (1, 3, 9):
         offer(group, value)
@@ -194,7 +194,7 @@ def test_group_exact(make):
     assert group.num_accumulated() == 1
 
 
-def test_group_weight_applies_to_the_members_that_weigh(make):
+def test_group_weight_applies_to_mean_by_weight_members(make):
     group = make.group(
         {"w": gq.DenseSpec("float32", (1,), "MEAN_BY_WEIGHT"), "e": gq.SparseSpec("float32", None, "MEAN_BY_WEIGHT")}
     )
@@ -205,12 +205,12 @@ def test_group_weight_applies_to_the_members_that_weigh(make):
     assert_rows(taken["e"], [0], [8])
 
 
-def test_group_weight_without_a_member_that_weighs_is_an_error(group):
+def test_group_weight_is_rejected_without_a_mean_by_weight_member(group):
     with unchanged(group), pytest.raises(gq.InvalidArgumentError, match="weight"):
         offer(group, 1, weight=2.0)
 
 
-def test_group_futures_rounds_publish_and_workers(group):
+def test_group_supports_futures_rounds_publishing_and_workers(group):
     future = group.submit_take(1)
     with group.worker("a") as worker:
         worker.begin()
@@ -228,7 +228,7 @@ def test_group_futures_rounds_publish_and_workers(group):
     assert group.discard() == 1
 
 
-def test_group_close_and_with(make):
+def test_group_context_manager_closes_and_cancels_takes(make):
     with make.group(SPECS) as group:
         take = group.submit_take(1)
     assert group.closed
@@ -238,7 +238,7 @@ def test_group_close_and_with(make):
         group.take(1)
 
 
-def test_group_row_shapes_of_members_are_fixed_each_by_itself(make):
+def test_each_member_has_its_own_row_shape(make):
     group = make.group({"a": gq.SparseSpec("float32", None), "b": gq.SparseSpec("float32", None)})
     group.apply({"a": ([0], np.ones((1, 2), np.float32))})
     group.apply({"b": ([0], np.ones((1, 3), np.float32))})
@@ -248,7 +248,7 @@ def test_group_row_shapes_of_members_are_fixed_each_by_itself(make):
     assert (taken["a"].values.shape, taken["b"].values.shape) == ((1, 2), (1, 3))
 
 
-def test_sparse_member_can_be_left_out_beside_a_large_gradient(make):
+def test_sparse_member_can_be_omitted_next_to_a_large_gradient(make):
     group = make.group({"rare": gq.SparseSpec("float32", (5, 1)), "large": gq.DenseSpec("float32", (100_000,))})
     assert group.apply({"large": np.ones(100_000, np.float32)})
     assert group.take(1).untouched == {"rare"}

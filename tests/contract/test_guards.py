@@ -1,4 +1,4 @@
-"""NaN and infinities, budgets (docs/guarantees.md, "Guards and budgets")."""
+"""Non-finite values and memory budgets (docs/guarantees.md, "Guards and budgets")."""
 
 import numpy as np
 import pytest
@@ -24,7 +24,7 @@ BAD = [np.nan, np.inf, -np.inf]
 
 
 @pytest.mark.parametrize("bad", BAD)
-def test_nonfinite_kept_by_default(make, bad):
+def test_nonfinite_values_are_kept_by_default(make, bad):
     acc = make.sparse("float32", (5, 1))
     accept(acc, [0], [bad])
     np.testing.assert_array_equal(acc.take_grad(1, timeout=0).values, [[bad]])
@@ -32,7 +32,7 @@ def test_nonfinite_kept_by_default(make, bad):
 
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16", "float32", "float64", "complex64"])
 @pytest.mark.parametrize("bad", BAD)
-def test_nonfinite_skipped_is_not_counted(make, bad, dtype):
+def test_skipped_nonfinite_gradient_is_not_counted(make, bad, dtype):
     acc = make.sparse(dtype, (5, 1), on_nonfinite="skip")
     with unchanged(acc):
         receipt = apply(acc, [0, 1], [1.0, bad])
@@ -58,7 +58,7 @@ def test_nonfinite_is_checked_in_borrowed_and_in_empty_gradients(make, copy):
     assert apply(acc, [], np.zeros((0, 1), np.float32), copy=copy).status is ApplyStatus.ACCEPTED
 
 
-def test_nonfinite_is_checked_after_repeats_are_merged_in_the_wide_type(make):
+def test_nonfinite_is_checked_after_summing_duplicates_in_the_accumulate_dtype(make):
     half = make.sparse("float16", (5, 1), on_nonfinite="skip")
     accept(half, [0, 0], [60000, 60000])  # finite in float32
     single = make.sparse("float32", (5, 1), on_nonfinite="skip")
@@ -68,18 +68,18 @@ def test_nonfinite_is_checked_after_repeats_are_merged_in_the_wide_type(make):
     accept(wide, [0, 0], [3e38, 3e38])
 
 
-def test_nonfinite_of_a_stale_gradient_is_stale(make):
+def test_stale_nonfinite_gradient_is_reported_as_stale(make):
     acc = make.sparse("float32", (5, 1), on_nonfinite="skip")
     assert apply(acc, [0], [np.nan], local_step=-1).status is ApplyStatus.STALE
 
 
-def test_nonfinite_of_integers_is_never(make):
+def test_integer_gradients_are_never_nonfinite(make):
     acc = make.sparse("int32", (5, 1), on_nonfinite="skip", reduction_type="SUM")
     accept(acc, [0], [2**31 - 1])
 
 
 @pytest.mark.parametrize("bad", BAD)
-def test_nonfinite_in_dense_gradients(make, bad):
+def test_nonfinite_dense_gradient_is_skipped_or_raises(make, bad):
     skip, refuse = (make.dense("float32", (2,), on_nonfinite=action) for action in ("skip", "raise"))
     with unchanged(skip):
         assert skip.apply_grad([1.0, bad]).status is ApplyStatus.SKIPPED
@@ -87,7 +87,7 @@ def test_nonfinite_in_dense_gradients(make, bad):
         refuse.apply_grad([1.0, bad])
 
 
-def test_nonfinite_in_a_group_names_the_members_that_are(make):
+def test_nonfinite_error_names_the_affected_group_members(make):
     members = {"emb": gq.SparseSpec("float32"), "bias": gq.DenseSpec("float32"), "w": gq.DenseSpec("float32")}
     group = make.group(members, on_nonfinite="raise")
     with unchanged(group), pytest.raises(gq.InvalidArgumentError, match=r"^emb: bias: expected finite values"):
@@ -100,7 +100,7 @@ ROWS = np.ones((10, 256), np.float32)
 
 
 def _fill(acc):
-    """Apply rows of ids of their own until there is no room; return how many gradients fitted."""
+    """Apply gradients with distinct ids until the budget is exhausted, and return how many were accepted."""
     for number in range(100):
         try:
             accept(acc, np.arange(10) + 10 * number, ROWS)
@@ -109,7 +109,7 @@ def _fill(acc):
     raise AssertionError("the budget was never exhausted")
 
 
-def test_max_bytes_raises_and_changes_nothing(make):
+def test_exceeding_max_bytes_raises_and_changes_nothing(make):
     acc = make.sparse("float32", (10_000, 256), max_bytes=64 * KIB)
     number = _fill(acc)
     assert 4 <= number <= 6
@@ -124,10 +124,10 @@ def test_max_bytes_raises_and_changes_nothing(make):
     accept(acc, np.arange(10) + 5000, ROWS, worker="w", sequence=0)
 
 
-def test_max_bytes_when_a_gradient_is_rejected_has_room_for_a_smaller_one(make):
+def test_smaller_gradient_fits_after_one_exceeds_max_bytes(make):
     acc = make.sparse("float16", max_bytes=5 * KIB)
     rows = np.ones((85, 8), np.float16)
-    for first in (0, 60):  # their sums in float32 would take more than both of them
+    for first in (0, 60):  # Their float32 sum would need more memory than both gradients.
         accept(acc, np.arange(85) + first, rows)
     with unchanged(acc), pytest.raises(gq.ResourceExhaustedError) as caught:
         acc.apply_grad(np.arange(85), rows)
@@ -135,7 +135,7 @@ def test_max_bytes_when_a_gradient_is_rejected_has_room_for_a_smaller_one(make):
     accept(acc, [0], rows[:1])
 
 
-def test_max_bytes_is_the_most_that_may_be_held(make):
+def test_max_bytes_is_an_inclusive_limit(make):
     with pytest.raises(gq.ResourceExhaustedError) as caught:
         accept(make.sparse("float32", max_bytes=1), np.arange(10), ROWS)
     need = caught.value.needed_bytes
@@ -144,14 +144,14 @@ def test_max_bytes_is_the_most_that_may_be_held(make):
         accept(make.sparse("float32", max_bytes=need - 1), np.arange(10), ROWS)
 
 
-def test_max_bytes_is_freed_by_discard(make):
+def test_discard_frees_the_budget(make):
     acc = make.sparse("float32", (10_000, 256), max_bytes=64 * KIB)
     number = _fill(acc)
     acc.discard()
     assert _fill(acc) == number
 
 
-def test_max_bytes_holds_undelivered_rounds_too(make, engine):
+def test_undelivered_rounds_count_toward_max_bytes(make, engine):
     acc = make.sparse("float32", (10_000, 256), max_bytes=64 * KIB)
     _fill(acc)
     with failing_merges(engine), pytest.raises(MemoryError):
@@ -163,7 +163,7 @@ def test_max_bytes_holds_undelivered_rounds_too(make, engine):
 
 @pytest.fixture
 def full(make):
-    """A blocking accumulator with room for nothing more."""
+    """An accumulator with `on_full="block"` whose budget is nearly exhausted."""
     acc = make.sparse("float32", (10_000, 256), max_bytes=64 * KIB, on_full="block")
     for number in range(5):
         accept(acc, np.arange(10) + 10 * number, ROWS, timeout=0)
@@ -190,7 +190,7 @@ def test_blocked_apply_is_checked_for_staleness_when_it_is_admitted(full, run_th
     assert full.num_accumulated() == 0
 
 
-def test_blocked_apply_that_a_new_step_makes_late_ends(full, run_thread):
+def test_blocked_apply_returns_stale_after_set_global_step(full, run_thread):
     full.set_global_step(4)
     call = run_thread(apply, full, np.arange(20) + 100, ROWS.repeat(2, 0), local_step=4)
     wait_until(lambda: num_blocked(full) == 1, "a blocked apply")
@@ -199,7 +199,7 @@ def test_blocked_apply_that_a_new_step_makes_late_ends(full, run_thread):
     assert full.num_accumulated() == 5
 
 
-def test_blocked_apply_that_a_take_makes_late_ends_although_that_take_fails(full, run_thread, engine):
+def test_blocked_apply_returns_stale_after_a_failed_take(full, run_thread, engine):
     full.set_global_step(4)
     call = run_thread(apply, full, np.arange(20) + 100, ROWS.repeat(2, 0), local_step=4)
     wait_until(lambda: num_blocked(full) == 1, "a blocked apply")
@@ -210,22 +210,22 @@ def test_blocked_apply_that_a_take_makes_late_ends_although_that_take_fails(full
 
 
 @pytest.mark.parametrize("timeout", [0, 0.01])
-def test_blocked_apply_at_its_deadline_raises_and_changes_nothing(full, timeout):
+def test_blocked_apply_times_out_and_changes_nothing(full, timeout):
     with unchanged(full), pytest.raises(gq.DeadlineExceededError):
         apply(full, np.arange(20) + 100, ROWS.repeat(2, 0), timeout=timeout, worker="w", sequence=0)
     assert full.last_sequence("w") == -1
 
 
-def test_blocked_apply_that_no_take_could_help_raises_at_once(full):
+def test_apply_larger_than_max_bytes_raises_instead_of_blocking(full):
     rows = ROWS.repeat(8, 0)
     with unchanged(full), pytest.raises(gq.ResourceExhaustedError):
         apply(full, np.arange(80) + 100, rows)
     full.take_grad(1, timeout=0)
-    with pytest.raises(gq.ResourceExhaustedError):  # also with nothing else there
+    with pytest.raises(gq.ResourceExhaustedError):  # The gradient does not fit in an empty accumulator either.
         apply(full, np.arange(80) + 100, rows)
 
 
-def test_blocked_apply_that_the_waiting_take_needs_raises_at_once(full):
+def test_apply_needed_by_the_waiting_take_raises_instead_of_blocking(full):
     future = full.submit_take(6)
     with pytest.raises(gq.ResourceExhaustedError):
         apply(full, np.arange(20) + 100, ROWS.repeat(2, 0))
@@ -233,11 +233,11 @@ def test_blocked_apply_that_the_waiting_take_needs_raises_at_once(full):
 
 
 @pytest.mark.no_ray
-def test_blocked_apply_waits_for_the_room_of_a_round_that_is_being_merged(full, engine, run_thread):
+def test_blocked_apply_waits_for_a_running_merge_to_free_memory(full, engine, run_thread):
     with GatedMerges(engine) as merges:
         merging = full.submit_take(5)
         assert merges.begun.wait(TIMEOUT)
-        waiting = full.submit_take(1)  # which by itself would never make room
+        waiting = full.submit_take(1)  # This take alone would never free memory.
         call = run_thread(apply, full, np.arange(20) + 100, ROWS.repeat(2, 0))
         wait_until(lambda: num_blocked(full) == 1 or not call.running, "a blocked apply")
         merges.gate.set()
@@ -246,7 +246,7 @@ def test_blocked_apply_waits_for_the_room_of_a_round_that_is_being_merged(full, 
         assert waiting.result(TIMEOUT).num_gradients == 1
 
 
-def test_blocked_apply_ends_when_closed(full, run_thread):
+def test_blocked_apply_raises_on_close(full, run_thread):
     call = run_thread(apply, full, np.arange(20) + 100, ROWS.repeat(2, 0))
     wait_until(lambda: num_blocked(full) == 1, "a blocked apply")
     full.close()
@@ -254,7 +254,7 @@ def test_blocked_apply_ends_when_closed(full, run_thread):
         call.result()
 
 
-def test_blocked_apply_ends_with_its_handle_although_another_one_keeps_the_round_open(make, run_thread):
+def test_blocked_apply_is_cancelled_when_only_its_own_handle_closes(make, run_thread):
     options = {"max_bytes": 64 * KIB, "on_full": "block", "shared_name": make.shared_name()}
     closing, other = (make.sparse("float32", (10_000, 256), **options) for _ in range(2))
     accept(other, np.arange(40), ROWS.repeat(4, 0))
@@ -265,12 +265,12 @@ def test_blocked_apply_ends_with_its_handle_although_another_one_keeps_the_round
     assert other.num_accumulated() == 1
 
 
-def test_blocked_stale_gradient_does_not_wait(full):
+def test_stale_gradient_does_not_block_when_full(full):
     full.set_global_step(4)
     assert apply(full, np.arange(20) + 100, ROWS.repeat(2, 0), local_step=3).status is ApplyStatus.STALE
 
 
-def test_many_blocked_applies_are_all_let_in_in_the_end(full, run_thread):
+def test_all_blocked_applies_are_eventually_accepted(full, run_thread):
     calls = [run_thread(apply, full, np.arange(10) + 10 * n, ROWS) for n in range(10, 22)]
     taken = 0
     while taken < 17:
@@ -279,10 +279,10 @@ def test_many_blocked_applies_are_all_let_in_in_the_end(full, run_thread):
 
 
 @only_local("only there a signal handler interrupts a compaction: a server runs them in threads of its own")
-def test_apply_without_room_in_a_handler_that_interrupted_a_compaction_raises_at_once(full, run_thread):
+def test_apply_does_not_block_on_a_compaction_interrupted_in_its_own_thread(full, run_thread):
     round_ = round_of(full)
     prefix = round_.begin_compaction(above_bytes=0)
-    full.submit_take(6)  # so that nobody can free memory
+    full.submit_take(6)  # While this take waits, no call can free memory.
     with pytest.raises(gq.ResourceExhaustedError):
         apply(full, np.arange(20) + 100, ROWS.repeat(2, 0))
     elsewhere = run_thread(apply, full, np.arange(20) + 100, ROWS.repeat(2, 0))
@@ -292,7 +292,7 @@ def test_apply_without_room_in_a_handler_that_interrupted_a_compaction_raises_at
 
 
 @only_local("only there a test can hold up a compaction")
-def test_apply_whose_time_is_over_does_not_wait_for_a_compaction(full, run_thread):
+def test_apply_with_timeout_zero_does_not_wait_for_a_compaction(full, run_thread):
     prefix = run_thread(round_of(full).begin_compaction, above_bytes=0).result()
     with pytest.raises(gq.DeadlineExceededError):
         apply(full, np.arange(20) + 100, ROWS.repeat(2, 0), timeout=0)
@@ -300,21 +300,21 @@ def test_apply_whose_time_is_over_does_not_wait_for_a_compaction(full, run_threa
 
 
 @only_local("only there a test can hold up a compaction")
-def test_blocked_applies_continue_when_a_compaction_was_given_up(make, run_thread):
+def test_blocked_applies_continue_after_an_abandoned_compaction(make, run_thread):
     acc = make.sparse("float32", (10_000, 256), max_bytes=40 * KIB, on_full="block")
     for _ in range(3):
-        accept(acc, np.arange(10), ROWS, timeout=0)  # all of the same ids: a compaction makes room
+        accept(acc, np.arange(10), ROWS, timeout=0)  # The ids repeat, so a compaction frees memory.
     compactions, calls = [], []
     run_thread(lambda: compactions.append(round_of(acc).begin_compaction(above_bytes=0))).join()
     for number in (1, 2):
         calls.append(run_thread(apply, acc, np.arange(10), ROWS, timeout=TIMEOUT))
         wait_until(lambda number=number: num_blocked(acc) == number, "blocked applies")
-    compactions.clear()  # as when Ctrl-C cuts off their thread
+    compactions.clear()  # This simulates Ctrl-C in the compacting thread.
     assert all(call.result() for call in calls)
 
 
 @pytest.mark.parametrize("dense", [True, False])
-def test_nonfinite_that_raises_does_not_where_the_gradient_is_dropped_anyway(make, dense):
+def test_nonfinite_stale_or_duplicate_gradient_does_not_raise(make, dense):
     kind = make.dense if dense else make.sparse
     acc = kind("float32", None, on_nonfinite="raise")
     acc.set_global_step(1)

@@ -1,4 +1,4 @@
-"""Inputs that went wrong in other libraries: their forms, their cost, and those that crashed them."""
+"""Inputs that caused wrong results, slowdowns or crashes in other libraries."""
 
 import numpy as np
 import pytest
@@ -8,7 +8,7 @@ from tests.support import accept, apply, assert_rows, assert_same_bits, column, 
 
 
 @pytest.mark.frameworks
-def test_torch_gradients_are_applied_as_they_are(make):
+def test_torch_gradients_are_accepted_without_conversion(make):
     torch = pytest.importorskip("torch")
     embedding = torch.nn.Embedding(10, 3, sparse=True)
     acc = make.sparse("float32", (10, 3), reduction_type="SUM")
@@ -27,7 +27,7 @@ def test_torch_gradients_are_applied_as_they_are(make):
 
 
 @pytest.mark.parametrize("values", [np.zeros((0,), np.float32), np.zeros((0, 3), np.float32)])
-def test_batch_of_nothing_but_padding_counts_as_one(make, values):
+def test_batch_of_only_padding_counts_as_one_gradient(make, values):
     acc = make.sparse("float32", (5, 3))
     assert acc.apply_grad([], values).num_accumulated == 1
     taken = acc.take_grad(1, timeout=0)
@@ -43,14 +43,14 @@ def test_negative_id_never_wraps(make):
 
 
 @pytest.mark.parametrize("ids", [[2**40], np.array([2**40]), np.array([2**40], np.uint64), np.array([2**40], ">i8")])
-def test_id_beyond_32_bits_is_right_in_every_type(make, ids):
+def test_id_beyond_32_bits_is_preserved_in_every_dtype(make, ids):
     acc = make.sparse("float32", None)
     acc.apply_grad(ids, column(1))
     assert_rows(acc.take_grad(1, timeout=0), [2**40], [1])
 
 
 @pytest.mark.parametrize("ids", [[7], np.array([7], np.int32), np.array([7], np.uint64), np.array([7], np.int8)])
-def test_small_id_is_right_in_every_type(make, ids):
+def test_small_id_is_preserved_in_every_dtype(make, ids):
     acc = make.sparse("float32", None)
     acc.apply_grad(ids, column(1))
     assert_rows(acc.take_grad(1, timeout=0), [7], [1])
@@ -62,7 +62,7 @@ def test_slices_without_dense_shape_are_accepted(make):
 
 
 @pytest.mark.parametrize("form", ["strided", "fortran", "read_only", "big_endian"])
-def test_values_of_any_layout_are_right(make, form):
+def test_values_in_any_layout_give_correct_results(make, form):
     values = np.arange(6, dtype=np.float32).reshape(2, 3)
     given = {
         "strided": np.repeat(values, 2, axis=1)[:, ::2],
@@ -76,27 +76,27 @@ def test_values_of_any_layout_are_right(make, form):
 
 
 @pytest.mark.parametrize("ids", [[3.7], np.array([3.7]), np.array([3.0], np.float32)])
-def test_float_id_is_an_error_not_a_row(make, ids):
+def test_float_id_is_rejected(make, ids):
     acc = make.sparse("float32", (5, 1))
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError):
         acc.apply_grad(ids, column(1))
 
 
-def test_float64_array_is_an_error_naming_both_dtypes_and_a_list_is_fine(make):
+def test_float64_array_is_rejected_but_a_list_is_accepted(make):
     acc = make.sparse("float32", (5, 1))
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=r"float32.*float64"):
         acc.apply_grad([0], np.array([[1.0]]))
     assert acc.apply_grad([0], [[1.0]])
 
 
-def test_grad_shape_of_other_columns_than_the_values_is_an_error(make):
+def test_grad_shape_must_match_the_width_of_the_values(make):
     acc = make.sparse("float32", None)
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="expected values dim 1 to be 2, got 3"):
         acc.apply_grad([0], np.ones((1, 3), np.float32), [6, 2])
 
 
 @pytest.mark.parametrize("other", [{"dtype": "float64"}, {"shape": (6, 1)}, {"reduction_type": "SUM"}], ids=str)
-def test_same_shared_name_with_another_spec_is_an_error_printing_both(make, other):
+def test_shared_name_with_another_spec_raises_and_prints_both_specs(make, other):
     spec = {"dtype": "float32", "shape": (5, 1), "reduction_type": "MEAN", "shared_name": make.shared_name()}
     first = make.sparse(**spec)
     with pytest.raises(gq.InvalidArgumentError) as caught:
@@ -107,7 +107,7 @@ def test_same_shared_name_with_another_spec_is_an_error_printing_both(make, othe
     assert first.num_accumulated() == 0
 
 
-def test_result_of_one_is_a_gradient_for_another(make):
+def test_result_can_be_applied_to_another_accumulator(make):
     a, b = make.sparse("float32", None), make.sparse("float32", None)
     accept(a, [3, 1], np.array([[1, 2], [3, 4]], np.float32))
     assert b.apply_grad(*a.take_grad(1, timeout=0))
@@ -117,7 +117,7 @@ def test_result_of_one_is_a_gradient_for_another(make):
     assert a.apply_indexed_slices_grad(gq.IndexedSlices(taken.values, taken.indices, taken.shape), local_step=None)
 
 
-def test_empty_grad_shape_is_right_for_scalar_rows_without_constraint(make):
+def test_empty_grad_shape_is_accepted_for_scalar_rows(make):
     acc = make.sparse("float32", [])
     assert acc.apply_grad([2], np.ones(1, np.float32), [])
     np.testing.assert_array_equal(acc.take_grad(1, timeout=0).shape, [-1])
@@ -125,8 +125,8 @@ def test_empty_grad_shape_is_right_for_scalar_rows_without_constraint(make):
 
 @pytest.mark.no_ray
 @pytest.mark.slow
-def test_applies_without_overlap_do_nothing_with_what_is_in_the_round(make, monkeypatch):
-    # What that means in seconds is for the benchmarks (`--only flat`).
+def test_applies_with_little_overlap_trigger_no_merge_or_compaction(make, monkeypatch):
+    # The benchmarks measure the resulting time per apply (`--only flat`).
     rng = np.random.default_rng(0)
     acc = make.sparse("float32", (2_000_000, 16))
     rows = np.ones((20_000, 16), np.float32)
@@ -160,7 +160,7 @@ def test_applies_with_overlap_merge_each_row_a_bounded_number_of_times(make, mon
     assert acc.take_grad(64, timeout=0).num_gradients == 64
 
 
-def test_uint64_rows_are_exceptions_and_the_process_lives(make):
+def test_uint64_values_raise_instead_of_crashing(make):
     acc = make.sparse("float32", (5, 1))
     for _ in range(2):
         with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=r"float32.*uint64"):
@@ -177,7 +177,7 @@ def test_row_beyond_2_to_the_63_bytes_is_rejected_at_construction(make, shape):
         make.sparse("float32", shape)
 
 
-def test_ids_times_row_beyond_2_to_the_63_bytes_is_rejected_before_any_allocation(make):
+def test_gradient_beyond_2_to_the_63_bytes_is_rejected_before_allocating(make):
     acc = make.sparse("float32", None, accumulate_dtype="float64")
     values = np.broadcast_to(np.float32(1), (4, 2**30, 2**28))
     for ids in ([0, 1, 2, 3], [3, 3, 1, 0]):
@@ -188,7 +188,7 @@ def test_ids_times_row_beyond_2_to_the_63_bytes_is_rejected_before_any_allocatio
 
 
 @pytest.mark.parametrize("ids", [[0, 1], [1, 0], [1, 1]])
-def test_values_beyond_the_memory_of_the_machine_are_a_memory_error_and_change_nothing(make, ids):
+def test_values_larger_than_memory_raise_memory_error_and_change_nothing(make, ids):
     acc = make.sparse("float32", None)
     values = np.broadcast_to(np.float32(1), (2, 2**48))
     with unchanged(acc), pytest.raises(MemoryError):
@@ -196,7 +196,7 @@ def test_values_beyond_the_memory_of_the_machine_are_a_memory_error_and_change_n
     accept(acc, [0], [1.0], worker="w", sequence=0)
 
 
-def test_rows_without_elements_are_rejected_if_no_array_could_hold_the_merged_round(make):
+def test_zero_size_rows_are_rejected_if_the_merged_shape_could_overflow(make):
     acc = make.sparse("float32", None)
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="other dims if one dim is 0"):
         acc.apply_grad(np.array([0]), np.empty((1, 0, 2**60), np.float32))
@@ -205,7 +205,7 @@ def test_rows_without_elements_are_rejected_if_no_array_could_hold_the_merged_ro
     assert acc.take_grad(4, timeout=0).values.shape == (4, 0, 2**24)
 
 
-def test_huge_dim_0_is_fine(make):
+def test_huge_first_dim_is_supported(make):
     acc = make.sparse("float32", (2**62, 3))
     accept(acc, [2**61], np.ones((1, 3), np.float32))
     taken = acc.take_grad(1, timeout=0)
@@ -214,7 +214,7 @@ def test_huge_dim_0_is_fine(make):
 
 
 @pytest.mark.frameworks
-def test_torch_bfloat16_and_views_are_right(make):
+def test_torch_bfloat16_tensors_and_views_give_correct_results(make):
     torch = pytest.importorskip("torch")
     acc = make.sparse("bfloat16", (10, 2), reduction_type="SUM")
     values = torch.tensor([[1.5, 2.5], [3.5, 4.5]], dtype=torch.bfloat16, requires_grad=True)

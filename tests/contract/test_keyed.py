@@ -1,4 +1,4 @@
-"""Keyed members of `Parameters` on every target, beside two oracles: a dict, and the fixed table (docs/keyed.md)."""
+"""Keyed members of `Parameters` on every target, compared with a dict and a fixed-size table (docs/keyed.md)."""
 
 import contextlib
 import errno
@@ -28,7 +28,7 @@ def step(params, ids, value=1.0, name="emb"):
 
 
 class PlainTable:
-    """The rules of the manual with a dict, for Adagrad with a rate of 1 and a first state of 1."""
+    """A dict-based model of the documented rules, for Adagrad with a learning rate and an initial state of 1."""
 
     def __init__(self, admit_after, evict_after):
         self.admit_after, self.evict_after, self.clock = admit_after, evict_after, 0
@@ -75,7 +75,7 @@ ACTIONS = st.tuples(
 @pytest.mark.linux
 @pytest.mark.arithmetic
 @pytest.mark.slow
-def test_table_follows_a_dict_and_a_receiver_of_increments_follows_the_table(make, tmp_path, monkeypatch):
+def test_table_and_incremental_exports_match_a_dict_model(make, tmp_path, monkeypatch):
     monkeypatch.setattr(key_index, "_SWEEP_FROM", 2)
     group = make.group(KEYED)
 
@@ -124,7 +124,7 @@ def test_table_follows_a_dict_and_a_receiver_of_increments_follows_the_table(mak
     [(SGD(0.1, 0.1), None), (Adagrad(0.1), INIT), (RowWiseAdagrad(0.1), INIT), (SparseAdam(0.1), gq.init.Normal(0, 1))],
     ids=["SGD", "Adagrad", "RowWiseAdagrad", "SparseAdam"],
 )
-def test_without_admission_and_eviction_it_is_bitwise_identical_to_the_fixed_table(make, optimizer, init):
+def test_keyed_table_without_admission_or_eviction_is_bitwise_identical_to_fixed(make, optimizer, init):
     groups = (
         make.group({"emb": gq.SparseSpec("float32", (None, 3, 2), keyed=True)}),
         gq.AccumulatorGroup({"emb": gq.SparseSpec("float32", (3000, 3, 2))}),
@@ -143,7 +143,7 @@ def test_without_admission_and_eviction_it_is_bitwise_identical_to_the_fixed_tab
 
 
 @pytest.mark.linux
-def test_lookup_adds_nothing_and_an_absent_id_reads_as_drawn_or_as_zeros(make, target):
+def test_lookup_of_a_missing_id_returns_initial_values_or_zeros_and_adds_no_row(make, target):
     with gq.Parameters(make.group(KEYED), SGD(1.0), init=INIT) as params:
         readers = [params] if target == "local" else [params, pickle.loads(pickle.dumps(params))]
         step(params, [-5])
@@ -156,7 +156,7 @@ def test_lookup_adds_nothing_and_an_absent_id_reads_as_drawn_or_as_zeros(make, t
 
 
 @pytest.mark.linux
-def test_removed_id_begins_again_and_is_not_in_the_last_checkpoint(make, tmp_path):
+def test_removed_id_starts_over_and_is_absent_from_the_final_checkpoint(make, tmp_path):
     with gq.Parameters(make.group(KEYED), Adagrad(1.0, 0, 0), admit_after=2, checkpoint=tmp_path) as params:
         step(params, [1, 2]), step(params, [1, 2, 3])
         params.remove("emb", [[1, 3], [1, 99]])
@@ -179,7 +179,7 @@ def test_unsigned_ids_are_reinterpreted_as_int64(make, ids):
 
 @pytest.mark.linux
 @pytest.mark.no_ray
-def test_clock_counts_a_gradient_without_rows_but_neither_a_member_left_out_nor_the_step(make):
+def test_clock_counts_empty_gradients_but_not_omitted_members_or_step_changes(make):
     group = make.group(KEYED | {"other": KEYED["emb"]})
     with gq.Parameters(group, SGD(1.0), evict_after={"emb": 2}) as params:
         step(params, [7])
@@ -193,7 +193,7 @@ def test_clock_counts_a_gradient_without_rows_but_neither_a_member_left_out_nor_
 
 
 @pytest.mark.linux
-def test_checkpoint_brings_its_own_seed_and_distribution(make, tmp_path, target):
+def test_checkpoint_restores_its_seed_and_initializer(make, tmp_path, target):
     with gq.Parameters(gq.AccumulatorGroup(KEYED), SGD(), init=gq.init.Normal(5, 1), seed=9) as other:
         other.save(tmp_path / "first")
         expected = other.lookup({"emb": IDS})["emb"].tolist()
@@ -224,7 +224,7 @@ def test_checkpoint_brings_its_own_seed_and_distribution(make, tmp_path, target)
         (lambda params: params._group.apply({"fixed": ([-1], [[1.0, 1.0]])}), "negative"),
     ],
 )
-def test_bad_call_changes_nothing(make, call, words):
+def test_invalid_call_raises_and_changes_nothing(make, call, words):
     with gq.Parameters(make.group(KEYED | {"fixed": gq.SparseSpec("float64", (3, 2))}), SGD()) as params:
         with pytest.raises(gq.InvalidArgumentError, match=words):
             call(params)
@@ -242,13 +242,13 @@ def test_bad_call_changes_nothing(make, call, words):
         ({"emb": gq.SparseSpec("float32", (None, None), keyed=True)}, {}, "expected a shape whose sizes are all known"),
     ],
 )
-def test_bad_construction_is_rejected(members, options, words):
+def test_invalid_constructor_arguments_are_rejected(members, options, words):
     with pytest.raises(gq.InvalidArgumentError, match=words):
         gq.Parameters(gq.AccumulatorGroup(members), SGD(), **options)
 
 
 @pytest.mark.linux
-def test_checkpoint_of_another_kind_of_table_is_rejected_both_ways(make, tmp_path):
+def test_keyed_and_fixed_tables_reject_each_others_checkpoints(make, tmp_path):
     fixed = gq.Parameters(gq.AccumulatorGroup({"emb": gq.SparseSpec("float64", (3, 2))}), SGD())
     with gq.Parameters(make.group(KEYED), SGD(1.0)) as keyed:
         step(keyed, [-1])
@@ -264,13 +264,13 @@ def test_checkpoint_of_another_kind_of_table_is_rejected_both_ways(make, tmp_pat
 
 @contextlib.contextmanager
 def memory_running_out(group, num_granted):
-    """Let keyed tables grow only so many more times, and by no more than they ask for. On Ray, of the last shard."""
+    """Let keyed tables grow only `num_granted` more times, without overallocating. On Ray, limit the last shard."""
 
     def limit(_):
         allocate, calls = os.posix_fallocate, itertools.count()
 
         def limited(descriptor, offset, length):
-            if offset >= growing._REGION_BYTES and next(calls) >= num_granted:  # not for a server's own memory
+            if offset >= growing._REGION_BYTES and next(calls) >= num_granted:  # A server's own memory is exempt.
                 raise OSError(errno.ENOSPC, "No space left on device")
             allocate(descriptor, offset, length)
 
@@ -292,8 +292,8 @@ def memory_running_out(group, num_granted):
 
 @pytest.mark.linux
 @pytest.mark.slow
-def test_memory_that_runs_out_at_any_point_changes_nothing_and_keeps_the_round(make, tmp_path):
-    for action in "update", "assign", "load":  # not parameters: each is to run on each target
+def test_out_of_memory_at_any_allocation_changes_nothing_and_keeps_the_round(make, tmp_path):
+    for action in "update", "assign", "load":  # A loop ensures that each action runs on each target.
         check_memory_running_out(make, tmp_path / action, action)
 
 
@@ -323,7 +323,7 @@ def check_memory_running_out(make, tmp_path, action):
     other.update(1), other.save(tmp_path), act(expected)
     with made(make.group(members)) as params:
         before, num_failures = content(params), 0
-        while True:  # what was granted stays, so each attempt gets one allocation further
+        while True:  # Granted memory is kept, so each attempt gets one allocation further.
             try:
                 with memory_running_out(params._group, min(num_failures, 1)):
                     act(params)
@@ -333,7 +333,7 @@ def check_memory_running_out(make, tmp_path, action):
             num_failures += 1
             assert num_failures < 20
         assert num_failures >= 3
-        for one in params, expected:  # which shows counts and state
+        for one in params, expected:  # Another update exposes the counts and the optimizer state.
             if action == "assign":
                 one.update(1, timeout=TIMEOUT)
             apply(one, ids), one.update(1, timeout=TIMEOUT)

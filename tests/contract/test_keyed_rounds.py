@@ -1,4 +1,4 @@
-"""Rounds with keyed members take any 64 bits as ids, on every target and engine."""
+"""Groups with keyed members accept any 64-bit id, on every target and engine."""
 
 import copy
 import pickle
@@ -25,7 +25,7 @@ SPACES = {
 
 @pytest.mark.arithmetic
 @pytest.mark.parametrize("others", [{}, {"bias": gq.DenseSpec("float64", (1,))}], ids=["alone", "among others"])
-def test_any_ids_are_summed_also_when_compacted_saved_and_loaded(make, tmp_path, others):
+def test_64_bit_ids_are_summed_correctly_across_compaction_save_and_load(make, tmp_path, others):
     group, rng = make.group({"emb": KEYED, **others}), np.random.default_rng(1)
     for space in SPACES.values():
         sums = np.zeros(len(space))
@@ -50,7 +50,7 @@ def test_minus_one_counts_as_one_distinct_row(engine):
     assert reducer.distinct_bytes(blocks) == reducer.distinct_bytes(blocks[:1])
 
 
-def test_negative_ids_take_the_fast_path_of_a_keyed_member_only():
+def test_negative_ids_use_the_fast_path_only_for_keyed_members():
     pytest.importorskip("gradquorum._native", exc_type=ImportError)
     for member in KEYED, PLAIN:
         with gq.AccumulatorGroup({"emb": member}) as group:
@@ -60,7 +60,7 @@ def test_negative_ids_take_the_fast_path_of_a_keyed_member_only():
 
 
 @pytest.mark.parametrize("num_parts", [2, 3, 7])
-def test_engines_send_an_id_to_the_shard_that_has_its_row(engine, num_parts):
+def test_engine_splits_ids_to_the_shards_that_own_them(engine, num_parts):
     ids = SPACES["hashes"]
     for shard, part in enumerate(get_engine(engine).split(ids, np.ones((len(ids), 1)), num_parts, None)):
         got = np.frombuffer(part.memory, np.int64, part.num_rows)
@@ -68,14 +68,14 @@ def test_engines_send_an_id_to_the_shard_that_has_its_row(engine, num_parts):
         assert len(got) > 0.8 * len(ids) / num_parts
 
 
-def test_keyed_belongs_to_the_spec():
+def test_keyed_flag_is_part_of_the_spec():
     assert len({KEYED, PLAIN, pickle.loads(pickle.dumps(KEYED)), copy.deepcopy(KEYED)}) == 2
     assert pickle.loads(pickle.dumps(KEYED)).keyed and "keyed" in repr(KEYED)
     with pytest.raises(gq.InvalidArgumentError, match=r"no fixed number of rows.*pass \(None, 2\)"):
         gq.SparseSpec("float32", (5, 2), keyed=True)
 
 
-def test_keyed_round_and_another_share_neither_name_nor_state(make):
+def test_keyed_and_unkeyed_groups_cannot_share_a_name_or_a_state(make):
     name = make.shared_name()
     keyed, plain = make.group({"emb": KEYED}, shared_name=name), gq.AccumulatorGroup({"emb": PLAIN})
     with pytest.raises(gq.InvalidArgumentError, match="keyed"):
@@ -86,7 +86,7 @@ def test_keyed_round_and_another_share_neither_name_nor_state(make):
 
 
 @pytest.mark.parametrize("ids", [[-7], [2**63], np.array([2**63], np.uint64)], ids=["negative", "list", "uint64"])
-def test_other_members_reject_hashes_and_name_the_remedy(ids):
+def test_unkeyed_members_reject_64_bit_hashes_and_suggest_keyed(ids):
     group = gq.AccumulatorGroup({"emb": gq.SparseSpec("float32", (5, 1))})
     with pytest.raises(gq.InvalidArgumentError, match="keyed=True"):
         group.apply({"emb": (ids, [[1.0]])})

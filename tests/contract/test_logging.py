@@ -1,4 +1,4 @@
-"""A take that has waited long says so in the log (docs/guarantees.md, "Take")."""
+"""Long waits are logged (docs/guarantees.md, "Take")."""
 
 import asyncio
 import contextlib
@@ -22,13 +22,13 @@ def waits(caplog):
     return [record for record in caplog.records if "waited" in record.getMessage()]
 
 
-def test_log_is_after_60_s_and_then_every_10_minutes():
+def test_waits_are_logged_after_60_seconds_and_then_every_10_minutes():
     assert waits_module.FIRST_LOG_SECONDS == 60
     assert waits_module.NEXT_LOG_SECONDS == 600
 
 
 @pytest.mark.parametrize("form", ["take_grad", "submit_take"])
-def test_take_waiting_long_logs_one_line_with_the_figures(acc, caplog, monkeypatch, run_thread, form):
+def test_long_wait_logs_one_line_with_the_counts(acc, caplog, monkeypatch, run_thread, form):
     monkeypatch.setattr(waits_module, "FIRST_LOG_SECONDS", 0.05)
     acc.set_global_step(7)
     apply(acc, [0], [1.0], local_step=6)
@@ -44,7 +44,7 @@ def test_take_waiting_long_logs_one_line_with_the_figures(acc, caplog, monkeypat
 
 
 @pytest.mark.parametrize("form", ["take_grad", "submit_take"])
-def test_take_waiting_on_logs_again_and_again(acc, caplog, monkeypatch, run_thread, form):
+def test_continued_wait_is_logged_repeatedly(acc, caplog, monkeypatch, run_thread, form):
     monkeypatch.setattr(waits_module, "FIRST_LOG_SECONDS", 0.02)
     monkeypatch.setattr(waits_module, "NEXT_LOG_SECONDS", 0.03)
     take = run_thread(acc.take_grad, 1) if form == "take_grad" else acc.submit_take(1)
@@ -53,7 +53,7 @@ def test_take_waiting_on_logs_again_and_again(acc, caplog, monkeypatch, run_thre
     assert (take.result() if form == "take_grad" else take.result(TIMEOUT)).num_gradients == 1
 
 
-def test_take_ended_in_time_logs_nothing(acc, caplog):
+def test_short_wait_logs_nothing(acc, caplog):
     accept(acc, [0], [1.0])
     acc.take_grad(1)
     with pytest.raises(gq.DeadlineExceededError):
@@ -69,7 +69,7 @@ def test_take_that_logs_still_ends_at_its_deadline(acc, caplog, monkeypatch):
 
 
 @pytest.mark.parametrize("form", ["submit_take", "take_grad_async"])
-def test_take_cancelled_logs_nothing_and_is_forgotten(acc, caplog, monkeypatch, form):
+def test_cancelled_take_logs_nothing(acc, caplog, monkeypatch, form):
     async def cancel(number):
         task = asyncio.ensure_future(acc.take_grad_async(number))
         await asyncio.sleep(0)
@@ -77,7 +77,7 @@ def test_take_cancelled_logs_nothing_and_is_forgotten(acc, caplog, monkeypatch, 
         with contextlib.suppress(asyncio.CancelledError):
             await task
 
-    # Longer on a busy machine, where to cancel took longer than that. The line of a take before may still come then.
+    # Retry with a longer delay if cancelling was too slow. The previous attempt's line may then still be logged.
     for number, seconds in enumerate((0.05, 0.5, 5.0), start=1):
         monkeypatch.setattr(waits_module, "FIRST_LOG_SECONDS", seconds)
         began = time.perf_counter()
@@ -88,7 +88,7 @@ def test_take_cancelled_logs_nothing_and_is_forgotten(acc, caplog, monkeypatch, 
     assert not [record for record in waits(caplog) if f"need {number} " in record.getMessage()]
 
 
-def test_wait_for_workers_that_takes_long_says_how_many_there_are(acc, monkeypatch, caplog, run_thread):
+def test_long_wait_for_workers_logs_the_worker_count(acc, monkeypatch, caplog, run_thread):
     monkeypatch.setattr(waits_module, "FIRST_LOG_SECONDS", 0.02)
     acc.worker("a")
     call = run_thread(acc.wait_for_workers, 2, timeout=TIMEOUT)
@@ -98,7 +98,7 @@ def test_wait_for_workers_that_takes_long_says_how_many_there_are(acc, monkeypat
     assert caplog.text.count("wait_for_workers") == 1
 
 
-def test_wait_for_workers_ended_in_time_logs_nothing(acc, caplog):
+def test_short_wait_for_workers_logs_nothing(acc, caplog):
     with pytest.raises(gq.DeadlineExceededError):
         acc.wait_for_workers(1, timeout=0.05)
     assert not caplog.records

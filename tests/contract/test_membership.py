@@ -1,4 +1,4 @@
-"""Expected workers, contributions per worker, takes that nobody can satisfy any more.
+"""Expected workers, the limit of gradients per worker, and takes whose quorum has become unreachable.
 
 See docs/guarantees.md, "Membership".
 """
@@ -13,18 +13,18 @@ from tests.support import TIMEOUT, accept, apply, assert_rows, round_of, unchang
 
 @pytest.fixture
 def acc(make):
-    """Two workers are expected; each may add one gradient to a round."""
+    """An accumulator that expects two workers, each with at most one gradient per round."""
     return make.sparse("float32", (5, 1), expected_workers=2, max_per_worker=1)
 
 
 @pytest.mark.parametrize("number", [3, 2**40])
-def test_num_required_beyond_all_workers_together_is_an_error_at_once(acc, number):
+def test_num_required_above_the_total_worker_limit_raises_at_once(acc, number):
     for take in (acc.take_grad, acc.submit_take):
         with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="num_required"):
             take(number)
 
 
-def test_num_required_of_all_workers_together_is_right(make):
+def test_num_required_equal_to_the_total_worker_limit_is_accepted(make):
     acc = make.sparse("float32", (5, 1), expected_workers=2, max_per_worker=3)
     future = acc.submit_take(6)
     for worker in (1, 2):
@@ -53,7 +53,7 @@ def test_max_per_worker_counts_per_round(acc):
     accept(acc, [0], [1.0], worker="a")
 
 
-def test_max_per_worker_with_exact_counts_what_is_left_for_the_next_round(make):
+def test_gradients_left_by_an_exact_take_count_toward_max_per_worker(make):
     acc = make.sparse("float32", (5, 1), max_per_worker=1, compact=False)
     accept(acc, [0], [1.0], worker="a")
     accept(acc, [0], [2.0], worker="b")
@@ -62,24 +62,24 @@ def test_max_per_worker_with_exact_counts_what_is_left_for_the_next_round(make):
     accept(acc, [0], [1.0], worker="a")
 
 
-def test_max_per_worker_alone_rejects_too(make):
+def test_max_per_worker_applies_without_expected_workers(make):
     acc = make.sparse("float32", (5, 1), max_per_worker=2)
     accept(acc, [0], [1.0], worker="a")
     accept(acc, [0], [1.0], worker="a")
     assert apply(acc, [0], [1.0], worker="a").status is gq.ApplyStatus.REFUSED
 
 
-def test_stale_gradient_does_not_use_up_the_worker_s_part(acc):
+def test_stale_gradient_does_not_count_toward_max_per_worker(acc):
     assert apply(acc, [0], [1.0], worker="a", local_step=-1).status is gq.ApplyStatus.STALE
     accept(acc, [0], [1.0], worker="a")
 
 
-def test_max_per_worker_without_worker_is_an_error(acc):
+def test_max_per_worker_requires_a_worker_name(acc):
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="worker"):
         apply(acc, [0], [1.0])
 
 
-def test_wait_for_workers_ends_when_enough_have_joined(acc, run_thread):
+def test_wait_for_workers_returns_when_enough_have_joined(acc, run_thread):
     waiting = run_thread(lambda: acc.wait_for_workers(2, timeout=TIMEOUT))
     acc.worker("a")
     acc.worker("a")
@@ -91,16 +91,16 @@ def test_wait_for_workers_ends_when_enough_have_joined(acc, run_thread):
     assert waiting.result() == 2
 
 
-def test_wait_for_workers_ends_with_its_handle(acc, run_thread):
+def test_wait_for_workers_raises_on_close(acc, run_thread):
     waiting = run_thread(acc.wait_for_workers, 1)
     time.sleep(0.05)
     acc.close()
-    assert isinstance(waiting.error(), gq.CancelledError | gq.ClosedError)  # the latter if it had not begun
+    assert isinstance(waiting.error(), gq.CancelledError | gq.ClosedError)  # ClosedError if the wait had not begun
     with pytest.raises(gq.ClosedError):
         acc.wait_for_workers(1)
 
 
-def test_worker_leaves_also_when_the_handle_it_came_by_is_closed(make):
+def test_worker_can_leave_after_its_handle_is_closed(make):
     options = {"shared_name": "left by a closed handle", "expected_workers": 2, "max_per_worker": 1}
     first, second = (make.sparse("float32", (5, 1), **options) for _ in range(2))
     worker, _other = first.worker("a"), second.worker("b")
@@ -111,7 +111,7 @@ def test_worker_leaves_also_when_the_handle_it_came_by_is_closed(make):
         second.take_grad(2)
 
 
-def test_waiting_take_ends_as_soon_as_too_few_are_left(acc):
+def test_waiting_take_fails_as_soon_as_too_few_workers_remain(acc):
     a, _b = acc.worker("a"), acc.worker("b")
     future = acc.submit_take(2)
     a.leave()
@@ -123,7 +123,7 @@ def test_waiting_take_ends_as_soon_as_too_few_are_left(acc):
         assert words in str(error)
 
 
-def test_waiting_take_ends_as_soon_as_the_last_one_joins_and_too_few_are_left(acc):
+def test_waiting_take_fails_when_the_last_worker_joins_and_too_few_remain(acc):
     future = acc.submit_take(2)
     acc.worker("a").leave()
     assert not future.done()
@@ -131,7 +131,7 @@ def test_waiting_take_ends_as_soon_as_the_last_one_joins_and_too_few_are_left(ac
     assert isinstance(future.exception(TIMEOUT), gq.UnavailableError)
 
 
-def test_new_take_ends_at_once_when_too_few_are_left(acc):
+def test_new_take_fails_at_once_when_too_few_workers_remain(acc):
     acc.worker("a").leave()
     acc.worker("b").leave()
     with unchanged(acc), pytest.raises(gq.UnavailableError) as caught:
@@ -140,7 +140,7 @@ def test_new_take_ends_at_once_when_too_few_are_left(acc):
     assert set(caught.value.left) == {"a", "b"}
 
 
-def test_what_a_worker_added_before_it_left_counts(acc):
+def test_gradient_still_counts_after_its_worker_leaves(acc):
     a, b = acc.worker("a"), acc.worker("b")
     a.begin()
     b.begin()
@@ -156,7 +156,7 @@ def test_what_a_worker_added_before_it_left_counts(acc):
     assert not acc.submit_take(1).done()
 
 
-def test_discard_of_what_a_gone_worker_added_ends_the_take(acc):
+def test_take_fails_when_the_gradient_of_a_departed_worker_is_discarded(acc):
     accept(acc, [0], [1.0], worker="a")
     worker = acc.worker("a")
     acc.worker("b")
@@ -167,7 +167,7 @@ def test_discard_of_what_a_gone_worker_added_ends_the_take(acc):
     assert isinstance(future.exception(TIMEOUT), gq.UnavailableError)
 
 
-def test_take_ended_as_hopeless_lets_the_next_waiter_be_served(acc):
+def test_take_with_an_unreachable_quorum_unblocks_the_next_take(acc):
     a = acc.worker("a")
     acc.worker("b")
     hopeless, other = acc.submit_take(2), acc.submit_take(1)
@@ -177,13 +177,13 @@ def test_take_ended_as_hopeless_lets_the_next_waiter_be_served(acc):
     assert_rows(other.result(TIMEOUT), [0], [1.0])
 
 
-def test_before_all_have_joined_a_take_waits(acc):
+def test_take_waits_until_all_expected_workers_have_joined(acc):
     acc.worker("a").leave()
     with pytest.raises(gq.DeadlineExceededError):
         acc.take_grad(2, timeout=0.01)
 
 
-def test_worker_that_comes_back_is_live_again(acc):
+def test_rejoined_worker_is_live_again(acc):
     acc.worker("a").leave()
     acc.worker("b")
     acc.worker("a")
@@ -193,7 +193,7 @@ def test_worker_that_comes_back_is_live_again(acc):
     assert_rows(future.result(TIMEOUT), [0], [2.0])
 
 
-def test_worker_that_leaves_twice_does_not_take_its_successor_along(acc):
+def test_second_leave_does_not_remove_the_successor(acc):
     first = acc.worker("a")
     first.leave()
     acc.worker("a")
@@ -201,7 +201,7 @@ def test_worker_that_leaves_twice_does_not_take_its_successor_along(acc):
     assert acc.num_workers == 1
 
 
-def test_worker_that_was_replaced_does_not_take_its_successor_along(acc):
+def test_leave_of_a_replaced_worker_does_not_remove_the_successor(acc):
     slow, other = acc.worker("a"), acc.worker("b")
     successor = acc.worker("a")
     take = acc.submit_take(2)
@@ -223,14 +223,14 @@ def test_worker_leaves_if_its_successor_was_dropped_or_has_left(acc):
     with acc.worker("a") as first:
         successor = acc.worker("a")
         successor.leave()
-        first.apply_grad([0], [[1.0]])  # which makes it live again
+        first.apply_grad([0], [[1.0]])  # Applying makes the worker live again.
     assert acc.num_workers == 0
 
 
 @pytest.mark.no_ray
-def test_worker_that_comes_back_and_leaves_again_is_not_said_to_have_left_for_the_old_reason(acc):
+def test_rejoining_clears_the_previous_reason_for_leaving(acc):
     acc.worker("a")
-    round_of(acc).leave("a", "has lost its connection")  # as servers say of a process that died
+    round_of(acc).leave("a", "has lost its connection")  # A server does this when a worker process dies.
     acc.worker("b")
     with pytest.raises(gq.UnavailableError, match=r"left: 'a' has lost its connection$"):
         acc.take_grad(2)
@@ -239,27 +239,27 @@ def test_worker_that_comes_back_and_leaves_again_is_not_said_to_have_left_for_th
         acc.take_grad(2)
 
 
-def test_workers_join_by_applying_too(acc):
+def test_worker_joins_by_applying_a_gradient(acc):
     assert acc.num_workers == 0
     accept(acc, [0], [1.0], worker="a")
     accept(acc, [0], [1.0], worker="b")
     assert acc.num_workers == 2
 
 
-def test_worker_that_comes_back_with_a_duplicate_is_live_again(acc):
+def test_worker_rejoins_by_applying_a_duplicate(acc):
     accept(acc, [0], [1.0], worker="a", sequence=0)
     acc.worker("a").leave()
     assert apply(acc, [0], [1.0], worker="a", sequence=0).status is gq.ApplyStatus.DUPLICATE
     assert acc.num_workers == 1
 
 
-def test_failed_apply_does_not_join(acc):
+def test_failed_apply_does_not_register_the_worker(acc):
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError):
         apply(acc, [9], [1.0], worker="a")
 
 
 @pytest.mark.parametrize("options", [{"expected_workers": 2}, {"max_per_worker": 1}, {}])
-def test_without_both_settings_a_take_waits(make, options):
+def test_take_keeps_waiting_unless_expected_workers_and_max_per_worker_are_set(make, options):
     acc = make.sparse("float32", (5, 1), **options)
     a, b = acc.worker("a"), acc.worker("b")
     future = acc.submit_take(2)
@@ -273,7 +273,7 @@ def test_without_both_settings_a_take_waits(make, options):
     assert future.result(TIMEOUT).num_gradients == 2
 
 
-def test_leave_that_ctrl_c_interrupted_is_finished_by_the_next(acc, monkeypatch):
+def test_second_leave_finishes_an_interrupted_leave(acc, monkeypatch):
     def interrupted(target, worker):
         raise KeyboardInterrupt
 
@@ -285,7 +285,7 @@ def test_leave_that_ctrl_c_interrupted_is_finished_by_the_next(acc, monkeypatch)
     assert acc.num_workers == 0
 
 
-def test_worker_whose_number_is_too_long_to_write_down_may_leave(acc):
+def test_worker_with_a_5001_digit_name_can_leave(acc):
     long, _b = acc.worker(10**5000), acc.worker("b")
     future = acc.submit_take(2)
     long.leave()

@@ -14,14 +14,14 @@ MIB = 1 << 20
 
 
 class Growth:
-    """Bytes that NumPy and the native engine's pool hold more than when this was made."""
+    """The growth of the memory held by NumPy and the native engine's pool since this object was created."""
 
     slack = MIB // 2
 
     def __init__(self):
         wait_for_servers()
         gc.collect()
-        trim_memory()  # what is kept is taken for smaller pieces, too, and counts as what it is
+        trim_memory()  # A cached buffer could serve a smaller request, and would count at its full size.
         tracemalloc.start()
         self._before = pool_bytes()
 
@@ -33,7 +33,7 @@ class Growth:
 
 
 def pool_bytes():
-    """Memory of the native engine that is in use: it takes it from a pool, which nobody traces."""
+    """Return the bytes in use in the native engine's pool, which tracemalloc does not see."""
     if "native" not in available_engines():
         return 0
     from gradquorum import _native
@@ -43,7 +43,7 @@ def pool_bytes():
 
 @pytest.fixture(scope="module")
 def warm():
-    """What NumPy loads when it is first needed is no memory of a round."""
+    """Trigger NumPy's lazy imports, so that they do not count as the accumulator's memory."""
     for engine in available_engines():
         with gq.SparseConditionalAccumulator("float32", engine=engine) as acc:
             for ids in ([1, 0, 1], [0, 1]):
@@ -66,20 +66,20 @@ def same_ids(acc, times, rows):
 
 @slow_beyond_local
 @pytest.mark.slow
-def test_memory_of_the_same_ids_10_000_times_is_constant(make, growth):
+def test_memory_is_constant_when_the_same_ids_are_applied_10_000_times(make, growth):
     acc = make.sparse("float32", (1000, 16))
     rows = np.ones((100, 16), np.float32)
     same_ids(acc, 1000, rows)
     before = growth.bytes()
     same_ids(acc, 9000, rows)
-    assert growth.bytes() - before < 2 * MIB  # what came is 65 MB
+    assert growth.bytes() - before < 2 * MIB  # The gradients total 65 MB.
     taken = acc.take_grad(10_000, timeout=0)
     np.testing.assert_array_equal(taken.values, rows)
     np.testing.assert_array_equal(taken.counts, np.full(100, 10_000))
 
 
 @pytest.mark.no_ray
-def test_memory_of_the_same_ids_is_at_most_three_times_the_distinct_rows_and_1_mib(make, growth):
+def test_memory_for_repeated_ids_is_at_most_3x_the_distinct_rows_plus_1_mib(make, growth):
     acc = make.sparse("float32", (1000, 16))
     most = 0
     for _ in range(10):
@@ -90,7 +90,7 @@ def test_memory_of_the_same_ids_is_at_most_three_times_the_distinct_rows_and_1_m
 
 
 @pytest.mark.no_ray
-def test_memory_of_overlapping_rounds_is_at_most_three_times_the_distinct_rows_and_1_mib(make, growth):
+def test_memory_for_overlapping_ids_is_at_most_3x_the_distinct_rows_plus_1_mib(make, growth):
     acc = make.sparse("float32", (8_000, 64))
     rng = np.random.default_rng(0)
     distinct = 8_000 * (64 * 4 + 8)
@@ -111,7 +111,7 @@ def ids_that_look_like_many():
 
 
 @pytest.mark.no_ray
-def test_memory_is_bounded_when_ids_are_chosen_against_the_estimate_of_distinct_rows(make, growth):
+def test_memory_is_bounded_for_ids_that_defeat_an_unsalted_sketch(make, growth):
     acc = make.sparse("float32", (None, 16))
     ids, rows, most = ids_that_look_like_many(), np.ones((4096, 16), np.float32), 0
     for _ in range(60):
@@ -123,7 +123,7 @@ def test_memory_is_bounded_when_ids_are_chosen_against_the_estimate_of_distinct_
 
 @only_local("blocks that come to a server are in shared memory, which is not counted here")
 @pytest.mark.parametrize("options", [{"compact": False}, {"order": "worker"}])
-def test_memory_without_compaction_keeps_every_block_until_the_take(make, growth, options):
+def test_every_block_is_kept_until_the_take_without_compaction(make, growth, options):
     acc = make.sparse("float32", (1000, 64), **options)
     rows = np.ones((100, 64), np.float32)
     for _ in range(100):
@@ -134,14 +134,14 @@ def test_memory_without_compaction_keeps_every_block_until_the_take(make, growth
 
 
 @pytest.mark.parametrize("options", [{"compact": False}, {"order": "worker"}])
-def test_memory_without_compaction_is_told_by_repr(make, options):
+def test_repr_shows_options_that_disable_compaction(make, options):
     acc = make.sparse("float32", (5, 1), **options)
     ((name, value),) = options.items()
     assert f"{name}={value!r}" in repr(acc)
 
 
 @pytest.mark.no_ray
-def test_memory_of_a_round_is_its_rows_not_the_table(make, growth):
+def test_memory_depends_on_the_touched_rows_not_the_table_size(make, growth):
     acc = make.sparse("float32", (793_471, 512))
     rows = np.ones((2_560, 512), np.float32)
     accept(acc, np.arange(2_560) * 300, rows)
@@ -149,7 +149,7 @@ def test_memory_of_a_round_is_its_rows_not_the_table(make, growth):
 
 
 @pytest.mark.no_ray
-def test_memory_of_a_dense_round_is_one_running_sum(make, growth):
+def test_dense_memory_is_bounded_by_a_running_sum(make, growth):
     acc = make.dense("float32", (100_000,))
     value, most = np.ones(100_000, np.float32), 0
     for _ in range(40):
@@ -162,7 +162,7 @@ def test_memory_of_a_dense_round_is_one_running_sum(make, growth):
 @only_local("others cost more than this shows")
 @pytest.mark.parametrize("ids", [[], [7]], ids=["empty", "one row"])
 @pytest.mark.slow
-def test_memory_stays_bounded_however_many_gradients_of_few_rows_or_none_come(make, growth, ids):
+def test_memory_is_bounded_for_many_tiny_or_empty_gradients(make, growth, ids):
     acc = make.sparse("float32", (None, 1))
     indices, rows = np.array(ids, np.int64), np.ones((len(ids), 1), np.float32)
     for _ in range(6000):

@@ -1,4 +1,4 @@
-"""Values of the mean that came out wrong in other libraries."""
+"""Means and sums that other libraries computed incorrectly."""
 
 import itertools
 
@@ -16,7 +16,7 @@ REDUCTIONS = ["MEAN", "SUM", "MEAN_BY_COUNT", "MEAN_BY_WEIGHT"]
 @pytest.mark.parametrize(
     ("reduction", "expected"), [("MEAN", [2, 5]), ("MEAN_BY_COUNT", [2 / 3, 10 / 3]), ("SUM", [2, 10])]
 )
-def test_mean_has_one_meaning_for_each_name(make, reduction, expected):
+def test_each_reduction_uses_its_own_denominator(make, reduction, expected):
     acc = make.sparse("float64", (3, 1), reduction_type=reduction)
     for i, value in ((0, 2), (1, 4), (1, 6)):
         accept(acc, [i], [value])
@@ -24,20 +24,20 @@ def test_mean_has_one_meaning_for_each_name(make, reduction, expected):
 
 
 @pytest.mark.parametrize("reduction", REDUCTIONS)
-def test_repeated_id_comes_back_once(make, reduction):
+def test_repeated_id_is_returned_once(make, reduction):
     acc = make.sparse("float32", (4, 1), reduction_type=reduction)
     accept(acc, [1, 1], [1, 3])
     assert_rows(acc.take_grad(1, timeout=0), [1], [4])
 
 
-def test_unsorted_ids_are_summed_right(make):
+def test_unsorted_ids_are_averaged_correctly(make):
     acc = make.sparse("float32", (5, 1))
     accept(acc, [3, 1], [30, 10])
     accept(acc, [1, 3], [1, 3])
     assert_rows(acc.take_grad(2, timeout=0), [1, 3], [5.5, 16.5])
 
 
-def test_rows_of_sum_zero_are_not_lost(make):
+def test_rows_that_sum_to_zero_are_kept(make):
     acc = make.sparse("float32", (5, 2))
     accept(acc, [0], np.array([[1, -1]], np.float32))
     accept(acc, [1], np.array([[2, 0]], np.float32))
@@ -55,7 +55,7 @@ def test_float16_mean_does_not_overflow(make):
     assert_rows(acc.take_grad(2, timeout=0), [2], [40000])
 
 
-def test_float16_sum_does_not_stick_at_2048(make):
+def test_float16_sum_does_not_saturate_at_2048(make):
     acc = make.sparse("float16", (5, 1))
     accept_many(acc, 3000, [0], [1])
     assert_rows(acc.take_grad(3000, timeout=0), [0], [1])
@@ -86,21 +86,21 @@ def test_all_720_orders_of_arrival_are_bitwise_identical(make, target):
     assert len(patterns) == 1
 
 
-def test_nan_of_one_is_skipped(make):
+def test_gradient_with_nan_is_skipped(make):
     acc = make.sparse("float32", (5, 1), on_nonfinite="skip")
     assert apply(acc, [0], [np.nan]).status is gq.ApplyStatus.SKIPPED
     accept(acc, [0, 1], [1, 2])
     assert_rows(acc.take_grad(1, timeout=0), [0, 1], [1, 2])
 
 
-def test_means_are_weighted(make):
+def test_mean_by_weight_uses_the_weights(make):
     acc = make.sparse("float32", (5, 1), reduction_type="MEAN_BY_WEIGHT")
     accept(acc, [0], [2], weight=1.0)
     accept(acc, [0], [10], weight=3.0)
     assert_rows(acc.take_grad(2, timeout=0), [0], [8])
 
 
-def test_what_is_left_of_micro_batches_is_taken_with_its_own_count(make):
+def test_leftover_micro_batches_are_divided_by_their_own_count(make):
     acc = make.sparse("float32", (5, 1), reduction_type="MEAN_BY_COUNT")
     means = []
     for value in range(1, 11):

@@ -1,4 +1,4 @@
-"""`Parameters` on every target: lookups, updates, going back, closing (docs/training.md#parameters)."""
+"""`Parameters` on every target: lookups, updates, rollbacks and closing (docs/training.md#parameters)."""
 
 import pickle
 import signal
@@ -62,7 +62,7 @@ def test_bad_lookup_is_rejected(params, ids, words):
         params.lookup(ids)
 
 
-def test_update_steps_touched_rows_by_the_mean_and_publishes(group, params):
+def test_update_applies_the_mean_to_touched_rows_and_publishes(group, params):
     group.apply({"emb": ([3, 1, 3], [[2.0, 2.0], [4.0, 8.0], [2.0, 6.0]]), "bias": [1.0, 3.0]}, worker="b")
     group.apply({"emb": ([1], [[4.0, 0.0]]), "bias": [3.0, 5.0]}, worker=2)
     record = params.update(2)
@@ -95,13 +95,13 @@ def test_each_member_has_its_own_optimizer(group, optimizer, expected):
     [({}, 1), ({"emb": ([], np.zeros((0, 2)))}, 2), ({"emb": ([], [])}, 2)],
     ids=["left out", "no rows", "empty lists"],
 )
-def test_adam_counts_a_gradient_without_rows_but_not_a_member_that_all_left_out(group, first, count):
+def test_adam_step_count_includes_empty_gradients_but_not_omitted_members(group, first, count):
     params = gq.Parameters(group, SparseAdam(1.0, (0.5, 0.0), 0, weight_decay=0.5), init={"bias": [1.0, 1.0]})
     for gradient in (first, {"emb": ONE["emb"]}):
         group.apply(gradient, local_step=None)
         params.update(1)
     assert params.lookup({"emb": 1})["emb"].tolist() == [-0.5 / (1 - 0.5**count)] * 2
-    assert params.export("bias").tolist() == [1, 1]  # no decay either
+    assert params.export("bias").tolist() == [1, 1]  # Weight decay is not applied either.
 
 
 def test_max_norm_clips_by_the_norm_of_all_members(group):
@@ -112,7 +112,7 @@ def test_max_norm_clips_by_the_norm_of_all_members(group):
     assert (params.export("emb")[2].tolist(), params.export("bias").tolist()) == ([-2.25, 0], [0, -3])
 
 
-def test_schedule_gets_the_step_of_the_round_and_one_that_fails_loses_nothing(group):
+def test_schedule_gets_the_step_and_its_failure_loses_no_gradients(group):
     rates = {4: 1.0}
     group.set_global_step(4)
     params = gq.Parameters(group, SGD(rates.__getitem__))
@@ -128,7 +128,7 @@ def test_schedule_gets_the_step_of_the_round_and_one_that_fails_loses_nothing(gr
 
 
 class Fragile(SGD, frozen=True):
-    """A user's optimizer that fails at a rate of 1, and asks for state that it lacks at a rate of 2."""
+    """A custom optimizer that raises at a learning rate of 1, and needs state that it lacks at a rate of 2."""
 
     def row_update(self, lr, count, *, dense=False):
         if lr == 1:
@@ -137,9 +137,9 @@ class Fragile(SGD, frozen=True):
 
 
 @pytest.mark.parametrize("rate", [1.0, 2.0])
-def test_optimizer_of_the_user_that_fails_loses_no_round(group, target, rate):
+def test_failing_custom_optimizer_loses_no_gradients(group, target, rate):
     rates = [rate]
-    if target == "ray":  # what Ray starts does not know the tests
+    if target == "ray":  # Ray's processes cannot import the tests by default.
         for shard in group._target.client.shards:
             look_into(shard, lambda _, root=str(Path(__file__).parents[2]): __import__("sys").path.append(root))
     with gq.Parameters(group, {"emb": SGD(0.5), "bias": Fragile(lambda step: rates[0])}, init={"emb": EMB}) as params:
@@ -159,7 +159,7 @@ def test_update_that_times_out_changes_nothing(group, params):
     assert group.num_accumulated() == 1
 
 
-@pytest.mark.parametrize("target", [name for name in TARGETS if name != "ray"], indirect=True)  # there shards update
+@pytest.mark.parametrize("target", [name for name in TARGETS if name != "ray"], indirect=True)  # Ray updates on shards.
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=["SIGINT", "SIGTERM"])
 def test_signal_between_two_tables_is_handled_after_the_step_is_published(group, params, monkeypatch, number):
     def update_and_signal(*arguments, update=Table.update):
@@ -178,7 +178,7 @@ def test_signal_between_two_tables_is_handled_after_the_step_is_published(group,
     assert (group.published_step, group.num_undelivered, params.export("bias").tolist()) == (1, 0, [-0.5, -0.5])
 
 
-def test_step_allocates_nothing_of_the_size_of_the_table(make):
+def test_update_makes_no_table_sized_allocation(make):
     group = make.group({"emb": gq.SparseSpec("float32", (1 << 20, 8))})
     params = gq.Parameters(group, SparseAdam(), max_norm=1.0)
 
@@ -186,17 +186,17 @@ def test_step_allocates_nothing_of_the_size_of_the_table(make):
         group.apply({"emb": ([5, 1 << 19], params.lookup({"emb": [5, 1 << 19]})["emb"] + 1)}, local_step=None)
         params.update(1)
 
-    step()  # the first imports modules
+    step()  # The first step imports modules.
     tracemalloc.start()
     try:
         step()
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert peak < (2 if is_on_ray(group) else 1) << 20  # calls to Ray need about 1 MiB; the table has 32
+    assert peak < (2 if is_on_ray(group) else 1) << 20  # Calls to Ray need about 1 MiB. The table has 32 MiB.
 
 
-def test_rows_with_more_dims_than_the_table_are_rejected_when_they_are_submitted(group, params):
+def test_apply_rejects_rows_with_more_dims_than_the_table(group, params):
     with pytest.raises(gq.InvalidArgumentError, match="emb: Shape mismatch"):
         group.apply({"emb": ([1], np.ones((1, 2, 3)))})
     assert group.num_accumulated() == 0
@@ -227,7 +227,7 @@ def test_bad_assign_changes_nothing(params, arguments, words):
     assert is_untouched(params)
 
 
-def test_drawn_tables_are_those_of_their_seed_and_a_given_array_is_copied(group):
+def test_init_draws_from_the_seed_and_copies_arrays(group):
     init, given = gq.init.Uniform(-1, 1), np.ones(2)
     params = gq.Parameters(group, SGD(), init={"emb": init, "bias": given}, seed=3)
     given[...] = 0
@@ -252,20 +252,20 @@ def test_drawn_tables_are_those_of_their_seed_and_a_given_array_is_copied(group)
         (MEMBERS, {"checkpoint_every": 5}, "checkpoint_every requires checkpoint="),
     ],
 )
-def test_bad_construction_is_rejected_and_leaves_the_group_as_it_was(make, members, arguments, words):
+def test_invalid_constructor_arguments_raise_and_leave_the_group_unchanged(make, members, arguments, words):
     group = make.group(members)
     with pytest.raises(gq.InvalidArgumentError, match=words):
         gq.Parameters(group, **{"optimizer": SGD(), **arguments})
-    assert group.apply({}, local_step=9)  # a future step still counts
+    assert group.apply({}, local_step=9)  # A gradient for a future step is still accepted.
 
 
-def test_tables_that_do_not_fit_are_rejected_with_the_bytes_they_need(make):
+def test_oversized_tables_raise_and_report_the_needed_bytes(make):
     with pytest.raises(gq.ResourceExhaustedError, match="RowWiseAdagrad") as caught:
         gq.Parameters(make.group({"emb": gq.SparseSpec("float32", (2**40, 64))}), Adagrad())
     assert caught.value.needed_bytes == 2 * 2**40 * 64 * 4
 
 
-def test_load_takes_the_round_back_and_gradients_of_undone_steps_are_dropped(make, tmp_path):
+def test_load_rolls_back_the_group_and_drops_gradients_of_later_steps(make, tmp_path):
     group = make.group(MEMBERS, staleness=gq.Defer())
     rates = {0: 0.5, 1: 0.5}
     params = gq.Parameters(group, SGD(rates.__getitem__), init={"emb": EMB})
@@ -287,7 +287,7 @@ def test_load_takes_the_round_back_and_gradients_of_undone_steps_are_dropped(mak
     assert group.apply(ONE, local_step=0)
 
 
-def test_round_that_was_taken_just_before_a_load_is_not_applied_after_it(group, tmp_path):
+def test_round_taken_just_before_a_load_is_not_applied(group, tmp_path):
     def load_once(step):
         if step == 1:
             params.load(tmp_path)
@@ -320,7 +320,7 @@ def test_parameters_outlive_their_group_and_never_close_it(make, group, params, 
     assert (params.step, repr(params)) == (0, "<Parameters {'emb': (5, 2), 'bias': (2,)}: closed>")
 
 
-def test_pickled_handle_reads_in_place_and_does_nothing_else(group, params, target, tmp_path):
+def test_unpickled_handle_is_read_only_and_sees_updates(group, params, target, tmp_path):
     if target == "local":
         with pytest.raises(TypeError, match="target="):
             pickle.dumps(params)
@@ -345,7 +345,7 @@ def work(sync, params, index):
 
 
 @pytest.mark.parametrize("num_required", [2, "all"])
-def test_sync_replicas_updates_them_and_workers_continue_from_a_loaded_step(make, run_thread, tmp_path, num_required):
+def test_sync_replicas_updates_parameters_and_resumes_from_a_loaded_step(make, run_thread, tmp_path, num_required):
     group = make.group(MEMBERS, expected_workers=2, max_per_worker=1)
     with gq.Parameters(group, SGD(1.0), init={"emb": EMB}) as params:
         with gq.SyncReplicas(group, num_required, num_workers=2, update=params) as sync:
@@ -360,13 +360,13 @@ def test_sync_replicas_updates_them_and_workers_continue_from_a_loaded_step(make
     assert [call.result() for call in calls] == [None, None]
 
 
-def test_worker_that_looks_up_after_the_end_of_training_ends_quietly(make):
+def test_lookup_after_training_ends_exits_the_worker_silently(make):
     group = make.group(MEMBERS, expected_workers=1, max_per_worker=1)
     params = gq.Parameters(group, SGD())
     sync = gq.SyncReplicas(group, 1, num_workers=1, update=params)
     first, second = sync.worker(0), sync.worker(0)
     params.close()
-    with pytest.raises(gq.ClosedError), first:  # the training goes on: this is a failure
+    with pytest.raises(gq.ClosedError), first:  # Training is still running, so this is an error.
         params.lookup({})
     sync.close()
     with second:
@@ -380,7 +380,7 @@ def test_sync_replicas_rejects_the_parameters_of_another_group(make, params):
         gq.SyncReplicas(group, 1, num_workers=1, update=params)
 
 
-def test_run_with_closed_parameters_is_an_error_and_not_the_end_of_training(make):
+def test_run_with_closed_parameters_raises(make):
     group = make.group(MEMBERS, expected_workers=1, max_per_worker=1)
     params = gq.Parameters(group, SGD())
     with gq.SyncReplicas(group, 1, num_workers=1, update=params) as sync:

@@ -6,7 +6,7 @@ import gradquorum as gq
 from tests.support import TIMEOUT, GatedMerges, accept, apply, assert_rows, wait_for_waiters
 
 
-def test_step_is_advanced_before_the_deciding_apply_returns(acc, run_thread):
+def test_step_advances_before_the_apply_that_completes_the_quorum_returns(acc, run_thread):
     take = run_thread(acc.take_grad, 1)
     wait_for_waiters(acc, 1)
     accept(acc, [0], [1.0], local_step=0)
@@ -15,7 +15,7 @@ def test_step_is_advanced_before_the_deciding_apply_returns(acc, run_thread):
 
 
 @pytest.mark.no_ray
-def test_gradient_of_the_old_step_after_the_decision_is_stale_whenever_the_taker_wakes(acc, engine):
+def test_gradient_after_the_quorum_is_stale_even_before_the_merge_finishes(acc, engine):
     acc.set_global_step(1)
     with GatedMerges(engine) as merges:
         future = acc.submit_take(2)
@@ -28,7 +28,7 @@ def test_gradient_of_the_old_step_after_the_decision_is_stale_whenever_the_taker
     assert acc.num_accumulated() == 1
 
 
-def test_end_of_one_take_looks_at_the_next_waiter(make):
+def test_queued_exact_takes_are_served_in_order(make):
     acc = make.sparse("float32", (5, 1), compact=False)
     takes = [acc.submit_take(2, exact=True), acc.submit_take(1, exact=True), acc.submit_take(1, exact=True)]
     accept(acc, [0], [1.0])
@@ -55,7 +55,7 @@ def test_only_the_oldest_waiting_take_is_considered(acc):
     assert_rows(second.result(TIMEOUT), [0], [9.0])
 
 
-def test_new_take_goes_behind_the_waiting_ones_although_it_could_be_served(acc):
+def test_new_take_queues_behind_waiting_takes_despite_enough_gradients(acc):
     first = acc.submit_take(2)
     accept(acc, [0], [1.0])
     with pytest.raises(gq.DeadlineExceededError):
@@ -74,7 +74,7 @@ def test_cancelled_oldest_take_lets_the_next_be_served_at_once(acc):
     assert_rows(second.result(TIMEOUT), [0], [1.0])
 
 
-def test_take_served_at_once_gets_what_is_there(acc):
+def test_submit_take_is_served_at_once_when_the_quorum_is_already_reached(acc):
     accept(acc, [0], [1.0])
     future = acc.submit_take(1)
     assert acc.global_step == 1
@@ -82,7 +82,7 @@ def test_take_served_at_once_gets_what_is_there(acc):
 
 
 @pytest.mark.no_ray
-def test_merge_does_not_hold_up_applies_and_other_takes(acc, engine):
+def test_merge_does_not_block_applies_or_other_takes(acc, engine):
     with GatedMerges(engine) as merges:
         slow = acc.submit_take(1)
         accept(acc, [0], [1.0])
@@ -97,7 +97,7 @@ def test_merge_does_not_hold_up_applies_and_other_takes(acc, engine):
         assert slow.result(TIMEOUT).num_gradients == 1
 
 
-def test_end_of_the_oldest_take_serves_as_many_waiters_as_there_is_for(make):
+def test_cancelling_the_oldest_take_serves_all_satisfiable_takes(make):
     acc = make.sparse("float32", (5, 1), compact=False)
     first = acc.submit_take(5)
     others = [acc.submit_take(1, exact=True) for _ in range(3)]

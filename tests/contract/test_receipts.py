@@ -11,7 +11,7 @@ from gradquorum import ApplyStatus
 from tests.support import accept, apply, assert_rows, unchanged
 
 
-def test_receipt_of_an_accepted_gradient_says_what_happened(acc):
+def test_receipt_of_an_accepted_gradient_has_the_expected_fields(acc):
     acc.set_global_step(4)
     apply(acc, [0], [1.0])
     receipt = apply(acc, [0], [1.0], local_step=4)
@@ -23,7 +23,7 @@ def test_receipt_of_an_accepted_gradient_says_what_happened(acc):
     assert bool(receipt) is True
 
 
-def test_receipt_counts_itself_before_the_take_that_it_completes(acc):
+def test_receipt_counts_the_gradient_that_completes_the_quorum(acc):
     future = acc.submit_take(1)
     assert apply(acc, [0], [1.0]).num_accumulated == 1
     assert future.result(10).num_gradients == 1
@@ -34,13 +34,13 @@ def test_receipt_repr_names_the_status(acc):
     assert "ACCEPTED" in repr(accept(acc, [0], [1.0]))
 
 
-def test_status_has_the_names_of_the_specification():
+def test_apply_status_has_the_documented_members():
     names = {status.name for status in ApplyStatus}
     assert names == {"ACCEPTED", "STALE", "DUPLICATE", "SKIPPED", "REFUSED", "DEFERRED"}
 
 
 @pytest.mark.parametrize("dense", [False, True])
-def test_apply_of_an_older_step_is_stale_dropped_and_raises_nothing(make, dense):
+def test_gradient_for_an_older_step_is_dropped_as_stale_without_raising(make, dense):
     acc = make.dense("float32", (1,)) if dense else make.sparse("float32", (5, 1))
     acc.set_global_step(7)
     grad = ([1.0],) if dense else ([0], [[1.0]])
@@ -52,7 +52,7 @@ def test_apply_of_an_older_step_is_stale_dropped_and_raises_nothing(make, dense)
 
 
 @pytest.mark.parametrize("local_step", [7, 8, 2**63 - 1, None])
-def test_apply_of_an_equal_or_future_step_is_accepted(acc, local_step):
+def test_gradient_for_the_current_or_a_future_step_is_accepted(acc, local_step):
     acc.set_global_step(7)
     receipt = apply(acc, [0], [1.0], local_step=local_step)
     assert receipt.status is ApplyStatus.ACCEPTED
@@ -67,7 +67,7 @@ def test_apply_with_local_step_none_means_the_current_step(acc):
 
 
 @pytest.mark.parametrize("given", [{}, {"local_step": 0}])
-def test_drop_with_local_step_0_warns_once_per_accumulator(make, given):
+def test_stale_gradient_with_local_step_0_warns_once_per_accumulator(make, given):
     for _ in range(2):
         acc = make.sparse("float32", (5, 1))
         acc.set_global_step(1)
@@ -78,7 +78,7 @@ def test_drop_with_local_step_0_warns_once_per_accumulator(make, given):
         assert caught[0].filename == __file__
 
 
-def test_drop_with_another_local_step_does_not_warn(acc):
+def test_stale_gradient_with_a_nonzero_local_step_does_not_warn(acc):
     acc.set_global_step(5)
     with warnings.catch_warnings():
         warnings.simplefilter("error")
@@ -86,7 +86,7 @@ def test_drop_with_another_local_step_does_not_warn(acc):
         assert apply(acc, [0], [1.0], local_step=-1).status is gq.ApplyStatus.STALE
 
 
-def test_drop_with_the_warning_made_an_error_leaves_everything_usable(acc):
+def test_accumulator_stays_usable_when_the_stale_warning_is_an_error(acc):
     acc.set_global_step(1)
     with warnings.catch_warnings():
         warnings.simplefilter("error")
@@ -106,7 +106,7 @@ def test_duplicate_of_an_accepted_gradient_is_a_no_op(acc):
     assert_rows(acc.take_grad(1, timeout=0), [0], [1.0])
 
 
-def test_duplicate_is_known_after_the_take(acc):
+def test_duplicate_is_detected_after_the_take(acc):
     accept(acc, [0], [1.0], worker="w", sequence=0)
     acc.take_grad(1, timeout=0)
     assert apply(acc, [0], [1.0], worker="w", sequence=0).status is ApplyStatus.DUPLICATE
@@ -114,7 +114,7 @@ def test_duplicate_is_known_after_the_take(acc):
     assert acc.num_accumulated() == 0
 
 
-def test_duplicate_of_a_stale_gradient_stays_out_even_if_fresh_now(acc):
+def test_duplicate_of_a_stale_gradient_is_dropped_even_with_a_current_step(acc):
     acc.set_global_step(3)
     assert apply(acc, [0], [1.0], local_step=2, worker=1, sequence=5).status is ApplyStatus.STALE
     receipt = apply(acc, [0], [1.0], local_step=3, worker=1, sequence=5)
@@ -123,7 +123,7 @@ def test_duplicate_of_a_stale_gradient_stays_out_even_if_fresh_now(acc):
     assert acc.num_accumulated() == 0
 
 
-def test_duplicate_of_a_rejected_or_skipped_gradient_says_so(make):
+def test_duplicate_of_a_rejected_or_skipped_gradient_reports_first_status(make):
     acc = make.sparse("float32", (5, 1), on_nonfinite="skip", max_per_worker=1, expected_workers=1)
     apply(acc, [0], [np.nan], worker=1, sequence=0)
     accept(acc, [0], [1.0], worker=1, sequence=1)
@@ -132,14 +132,14 @@ def test_duplicate_of_a_rejected_or_skipped_gradient_says_so(make):
     assert apply(acc, [0], [1.0], worker=1, sequence=2).first_status is ApplyStatus.REFUSED
 
 
-def test_worker_int_and_str_are_different_things(acc):
+def test_int_and_str_worker_names_are_distinct(acc):
     accept(acc, [0], [1.0], worker=1, sequence=0)
     accept(acc, [0], [1.0], worker="1", sequence=0)
     assert acc.last_sequence(1) == 0
     assert acc.num_accumulated() == 2
 
 
-def test_last_sequence_is_the_highest_accepted_or_rejected(acc):
+def test_last_sequence_is_the_highest_sequence_seen(acc):
     assert acc.last_sequence("w") == -1
     for sequence, expected in ((3, 3), (9, 9), (5, 9)):
         accept(acc, [0], [1.0], worker="w", sequence=sequence)
@@ -147,7 +147,7 @@ def test_last_sequence_is_the_highest_accepted_or_rejected(acc):
     assert acc.last_sequence("other") == -1
 
 
-def test_window_accepts_64_below_the_highest_each_once(acc):
+def test_each_of_the_64_sequences_below_the_highest_is_accepted_once(acc):
     accept(acc, [0], [1.0], worker="w", sequence=100)
     for sequence in range(36, 100):
         accept(acc, [0], [1.0], worker="w", sequence=sequence)
@@ -157,13 +157,13 @@ def test_window_accepts_64_below_the_highest_each_once(acc):
 
 
 @pytest.mark.parametrize("sequence", [35, 0])
-def test_window_below_it_is_an_error_never_a_silent_duplicate(acc, sequence):
+def test_sequence_below_the_window_raises(acc, sequence):
     accept(acc, [0], [1.0], worker="w", sequence=100)
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="sequence"):
         apply(acc, [0], [1.0], worker="w", sequence=sequence)
 
 
-def test_window_moving_on_forgets_what_fell_out(acc):
+def test_sequence_window_drops_old_entries_as_it_advances(acc):
     for sequence in range(200):
         accept(acc, [0], [1.0], worker="w", sequence=sequence)
     assert apply(acc, [0], [1.0], worker="w", sequence=136).first_status is ApplyStatus.ACCEPTED
@@ -171,7 +171,7 @@ def test_window_moving_on_forgets_what_fell_out(acc):
         apply(acc, [0], [1.0], worker="w", sequence=134)
 
 
-def test_window_of_a_large_jump_keeps_only_what_is_inside(acc):
+def test_sequence_window_handles_large_jumps(acc):
     accept(acc, [0], [1.0], worker="w", sequence=10)
     accept(acc, [0], [1.0], worker="w", sequence=40)
     accept(acc, [0], [1.0], worker="w", sequence=100)
@@ -181,7 +181,7 @@ def test_window_of_a_large_jump_keeps_only_what_is_inside(acc):
     assert acc.last_sequence("w") == 10**18
 
 
-def test_first_status_is_told_for_the_last_64(acc):
+def test_first_status_is_reported_for_the_last_64_sequences(acc):
     for sequence in range(100):
         local_step = -1 if sequence % 2 else 0
         apply(acc, [0], [1.0], worker="w", sequence=sequence, local_step=local_step)
@@ -191,7 +191,7 @@ def test_first_status_is_told_for_the_last_64(acc):
 
 
 @pytest.mark.parametrize("first", ["17", "18"])
-def test_two_threads_of_a_worker_crossing_both_count_once(acc, run_thread, first):
+def test_sequences_from_two_threads_count_once_in_either_order(acc, run_thread, first):
     gate = threading.Event()
 
     def after_the_other(sequence):
@@ -213,7 +213,7 @@ def test_two_threads_of_a_worker_crossing_both_count_once(acc, run_thread, first
      {"worker": True}],
     ids=str,
 )  # fmt: skip
-def test_marks_that_are_wrong_are_an_error(acc, marks):
+def test_invalid_worker_or_sequence_is_rejected(acc, marks):
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError):
         apply(acc, [0], [1.0], **marks)
 
@@ -225,7 +225,7 @@ def test_worker_without_sequence_may_apply_any_number_of_times(acc):
     assert acc.last_sequence("w") == -1
 
 
-def test_worker_that_applies_without_sequence_keeps_those_it_used(acc):
+def test_apply_without_a_sequence_keeps_the_earlier_sequences(acc):
     accept(acc, [0], [1.0], worker="a", sequence=7)
     accept(acc, [0], [1.0], worker="a")
     assert acc.last_sequence("a") == 7
@@ -244,7 +244,7 @@ def test_parts_of_one_apply_are_summed_and_count_once(acc):
     np.testing.assert_array_equal(taken.counts, [1, 1, 1])
 
 
-def test_parts_of_which_one_is_bad_change_nothing(acc):
+def test_apply_with_one_invalid_part_changes_nothing(acc):
     parts = [gq.IndexedSlices(np.ones((1, 1), np.float32), [1]), gq.IndexedSlices(np.ones((1, 1), np.float32), [9])]
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="exceeded"):
         acc.apply_indexed_slices_grad(parts)
@@ -258,7 +258,7 @@ def test_empty_gradient_counts_as_one(acc):
     assert_rows(taken, [1], [4.0])
 
 
-def test_part_without_rows_fixes_no_shape_for_the_others(acc):
+def test_empty_part_does_not_constrain_the_shape_of_other_parts(acc):
     parts = [
         gq.IndexedSlices(np.zeros(0, np.float32), [], [0]),
         gq.IndexedSlices(np.ones((1, 1), np.float32), [1], [5, 1]),
@@ -267,7 +267,7 @@ def test_part_without_rows_fixes_no_shape_for_the_others(acc):
     assert acc.apply_indexed_slices_grad(parts[::-1])
 
 
-def test_receipt_of_a_late_duplicate_says_how_late_it_was(acc):
+def test_receipt_of_a_late_duplicate_reports_its_lag(acc):
     accept(acc, [0], [1.0], worker="w", sequence=0)
     acc.set_global_step(3)
     receipt = apply(acc, [0], [1.0], local_step=1, worker="w", sequence=0)

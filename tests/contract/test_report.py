@@ -1,4 +1,4 @@
-"""`save_report`: one page that loads nothing, whatever the names and however little has happened."""
+"""`save_report` writes a self-contained page, for any worker names and at any stage of training."""
 
 from html.parser import HTMLParser
 
@@ -12,7 +12,7 @@ ATTRIBUTES = "lang charset http-equiv content name class viewbox role aria-label
 
 
 class Page(HTMLParser):
-    """The texts of a report, which has only tags and attributes that load and run nothing."""
+    """A parser that collects a report's text, and asserts that the report loads and runs nothing."""
 
     def __init__(self, path):
         super().__init__()
@@ -28,7 +28,7 @@ class Page(HTMLParser):
         self.texts.append(data)
 
 
-def test_report_shows_names_as_text(acc, tmp_path):
+def test_report_escapes_worker_names_and_title(acc, tmp_path):
     names = ["<script>alert(1)</script>", '"><img src=x>', "</text></svg>&amp;", "w\udcff\n", "größe"]
     for name in names:
         accept(acc, [0], [1.0], worker=name)
@@ -37,10 +37,10 @@ def test_report_shows_names_as_text(acc, tmp_path):
     texts = Page(tmp_path / "run.html").texts
     assert "</title><b>" in texts
     for label in (names[0], ascii(names[1]), names[2], ascii(names[3]), names[4]):
-        assert texts.count(label) == 2  # its lane and its row
+        assert texts.count(label) == 2  # once in the worker's lane and once in its row
 
 
-def test_report_can_be_made_at_any_stage(acc, tmp_path):
+def test_report_can_be_saved_at_any_stage(acc, tmp_path):
     def texts():
         acc.save_report(tmp_path / "run.html")
         return Page(tmp_path / "run.html").texts
@@ -63,7 +63,7 @@ def test_report_of_many_workers_has_lanes_for_the_slowest(acc, tmp_path):
     assert lanes == [f"worker {name}" for name in range(8, 40)]
 
 
-def test_report_that_is_rejected_leaves_the_file_as_it_was(acc, tmp_path):
+def test_failed_save_report_leaves_the_file_unchanged(acc, tmp_path):
     path = tmp_path / "run.html"
     path.write_text("old")
     for where, title in ((1, None), ("", None), (path, 5)):

@@ -1,4 +1,4 @@
-"""What a round holds, to the bit (docs/guarantees.md, "Contents of a round")."""
+"""The exact values that a take returns (docs/guarantees.md, "Contents of a round")."""
 
 import itertools
 
@@ -44,10 +44,10 @@ def test_result_is_bitwise_identical_to_rows_added_in_order_of_acceptance(make, 
 
 
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16", "float32"])
-def test_accumulate_dtype_float64_widens(make, dtype):
+def test_accumulate_dtype_float64_sums_in_float64(make, dtype):
     gradients = random_gradients(np.random.default_rng(8), 12, 20, 3, as_dtype(dtype), unique=False)
     acc = make.sparse(dtype, (20, 3), accumulate_dtype="float64")
-    if dtype == "bfloat16":  # the model rounds twice
+    if dtype == "bfloat16":  # The reference model would round twice.
         gradients = [(ids, np.round(rows.astype(np.float32)).astype(rows.dtype)) for ids, rows in gradients]
         for ids, rows in gradients:
             accept(acc, ids, rows)
@@ -59,7 +59,7 @@ def test_accumulate_dtype_float64_widens(make, dtype):
 def test_accumulate_dtype_float64_to_bfloat16_rounds_once(make):
     acc = make.sparse("bfloat16", (1, 1), accumulate_dtype="float64", reduction_type="SUM")
     big = as_dtype("bfloat16").type
-    for value in (1.0, 2.0**-8, 2.0**-40):  # by way of float32 the last is lost, and the tie goes to even: 1
+    for value in (1.0, 2.0**-8, 2.0**-40):  # Rounding through float32 would lose the last value, and give 1.
         accept(acc, [0], np.array([[big(value)]]))
     assert float(acc.take_grad(3, timeout=0).values[0, 0]) == 1 + 2.0**-7
 
@@ -92,7 +92,7 @@ def test_half_floats_are_converted_once_at_the_end_to_nearest_even(make, dtype):
         assert float(acc.take_grad(1, timeout=0).values[0, 0]) == expected
 
 
-def test_float16_of_a_sum_beyond_its_range_becomes_infinite_without_a_warning(make):
+def test_float16_sum_overflows_to_infinity_without_a_warning(make):
     acc = make.sparse("float16", (1, 1), reduction_type="SUM")
     accept(acc, [0], [60000.0])
     accept(acc, [0], [60000.0])
@@ -100,7 +100,7 @@ def test_float16_of_a_sum_beyond_its_range_becomes_infinite_without_a_warning(ma
 
 
 @pytest.mark.parametrize("dtype", ["int32", "int64"])
-def test_integers_wrap_as_numpy_s_do(make, dtype):
+def test_integer_overflow_wraps_as_in_numpy(make, dtype):
     top = np.iinfo(dtype).max
     acc = make.sparse(dtype, (2, 1), reduction_type="SUM")
     accept(acc, [0, 1], [top, 5])
@@ -130,7 +130,7 @@ def test_negative_zero_stays_negative_zero(make, dtype, reduction):
     assert_same_bits(acc.take_grad(2, timeout=0).values, zeros)
 
 
-def test_negative_zero_and_zero_are_zero(make):
+def test_negative_zero_plus_zero_is_positive_zero(make):
     acc = make.sparse("float32", (3, 1))
     accept(acc, [1], [-0.0])
     accept(acc, [1], [0.0])
@@ -147,7 +147,7 @@ def test_subnormals_are_kept(make, dtype):
 
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
-def test_subnormals_are_kept_where_another_library_has_them_flushed(make, dtype):
+def test_subnormals_are_kept_when_flush_to_zero_is_enabled(make, dtype):
     one, two, three = (np.array([[np.finfo(dtype).smallest_subnormal * n]], dtype) for n in (1, 2, 3))
     gradients = one, three.tolist()
     sparse, dense = make.sparse(dtype, (3, 1)), make.dense(dtype, (1, 1))
@@ -160,7 +160,7 @@ def test_subnormals_are_kept_where_another_library_has_them_flushed(make, dtype)
         assert_same_bits(mean, two)
 
 
-def test_nan_and_infinities_are_carried_without_a_warning(make):
+def test_nan_and_infinities_propagate_without_a_warning(make):
     acc = make.sparse("float32", (4, 1))
     accept(acc, [0, 1, 2], [np.nan, np.inf, -np.inf])
     accept(acc, [0, 1, 2, 3], [1, -np.inf, -np.inf, 3e38])
@@ -168,7 +168,7 @@ def test_nan_and_infinities_are_carried_without_a_warning(make):
     np.testing.assert_array_equal(acc.take_grad(3, timeout=0).values[:, 0], [np.nan, np.nan, -np.inf, np.inf])
 
 
-def test_repeats_inside_one_gradient_are_summed_and_count_once(make):
+def test_duplicate_ids_in_one_gradient_are_summed_and_count_once(make):
     acc = make.sparse("float32", (5, 1))
     accept(acc, [4, 1, 4, 4], [1, 5, 2, 3])
     accept(acc, [4], [10])
@@ -177,14 +177,14 @@ def test_repeats_inside_one_gradient_are_summed_and_count_once(make):
     np.testing.assert_array_equal(taken.counts, [1, 2])
 
 
-def test_repeats_are_summed_before_they_meet_the_round(make):
+def test_duplicate_ids_are_summed_before_adding_across_gradients(make):
     acc = make.sparse("float32", (1, 1), reduction_type="SUM")
     accept(acc, [0], [2.0**24])
-    accept(acc, [0, 0], [1, 1])  # 2**24 + 1 would be lost, twice
+    accept(acc, [0, 0], [1, 1])  # Adding each 1 to 2**24 separately would lose both.
     assert_rows(acc.take_grad(2, timeout=0), [0], [2**24 + 2])
 
 
-def test_rows_are_kept_by_id_not_by_value(make):
+def test_zero_rows_are_kept_in_the_result(make):
     acc = make.sparse("float32", (5, 1), reduction_type="SUM")
     accept(acc, [2, 3], [1, 0])
     accept(acc, [2], [-1])
@@ -199,8 +199,8 @@ def _offer(acc, gradients, order, **marks):
 
 
 @pytest.mark.parametrize("reduction", ["MEAN", "SUM", "MEAN_BY_COUNT", "MEAN_BY_WEIGHT"])
-def test_order_worker_gives_bitwise_identical_results_for_every_order_of_arrival(make, target, reduction):
-    names = [(2, 0), (10, 0), (10, 1), ("a", 0), ("b", 3)]  # not two of the first worker: a + b is b + a
+def test_order_worker_is_bitwise_identical_for_every_arrival_order(make, target, reduction):
+    names = [(2, 0), (10, 0), (10, 1), ("a", 0), ("b", 3)]  # The first worker has only one, since a + b == b + a.
     rng = np.random.default_rng(3)
     gradients = [
         (*name, grad) for name, grad in zip(names, random_gradients(rng, 5, 9, 2, as_dtype("float32")), strict=True)
@@ -220,7 +220,7 @@ def test_order_worker_gives_bitwise_identical_results_for_every_order_of_arrival
         assert_same_bits(taken.values, rows)
 
 
-def test_order_worker_has_gradients_without_a_sequence_behind_those_with_one(make):
+def test_order_worker_adds_gradients_without_a_sequence_last(make):
     acc = make.sparse("float32", (1, 1), order="worker", reduction_type="SUM")
     accept(acc, [0], [1e8], worker="a")
     accept(acc, [0], [-1e8], worker="a", sequence=0)
@@ -228,7 +228,7 @@ def test_order_worker_has_gradients_without_a_sequence_behind_those_with_one(mak
     assert_rows(acc.take_grad(3, timeout=0), [0], [0.0])  # (-1e8 + 1) + 1e8, in this order, is 0 in float32
 
 
-def test_order_worker_without_worker_is_an_error(make):
+def test_order_worker_requires_a_worker_name(make):
     acc = make.sparse("float32", (5, 1), order="worker")
     with pytest.raises(gq.InvalidArgumentError, match="worker"):
         apply(acc, [0], [1.0])
@@ -259,7 +259,7 @@ def test_compaction_leaves_the_result_bitwise_identical(make, dtype, reduction):
 
 
 @slow_beyond_local
-def test_compaction_of_two_millennia_of_weights_leaves_the_result_bitwise_identical(make):
+def test_compaction_of_2000_weighted_gradients_is_bitwise_identical(make):
     results = []
     weights = np.random.default_rng(1).random(2000) + 0.01
     for compact in (True, False):

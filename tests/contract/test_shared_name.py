@@ -10,7 +10,7 @@ from tests.support import accept, assert_rows
 SPEC = {"dtype": "float32", "shape": (5, 1), "reduction_type": "MEAN"}
 
 
-def test_shared_name_first_use_creates_later_ones_attach(make):
+def test_shared_name_creates_on_first_use_and_attaches_afterwards(make):
     name = make.shared_name()
     one, other = make.sparse("float32", (5, 1), shared_name=name), make.sparse("float32", (5, 1), shared_name=name)
     accept(one, [0], [1.0], worker="w", sequence=7)
@@ -53,7 +53,7 @@ def test_shared_name_none_is_never_shared(make):
     ],
     ids=str,
 )
-def test_shared_name_of_another_spec_raises_and_prints_both(make, changed, words):
+def test_shared_name_with_another_spec_raises_and_prints_both_specs(make, changed, words):
     name = make.shared_name()
     first = make.sparse(**SPEC, shared_name=name)
     accept(first, [0], [1.0])
@@ -66,7 +66,7 @@ def test_shared_name_of_another_spec_raises_and_prints_both(make, changed, words
     assert make.sparse(**{**SPEC, **changed}, shared_name=name).num_accumulated() == 0
 
 
-def test_shared_name_of_another_kind_raises_and_prints_both(make):
+def test_shared_name_with_another_class_raises_and_prints_both_classes(make):
     name = make.shared_name()
     make_keep = make.sparse(**SPEC, shared_name=name)
     with pytest.raises(gq.InvalidArgumentError) as caught:
@@ -79,7 +79,7 @@ def test_shared_name_of_another_kind_raises_and_prints_both(make):
 
 
 @pytest.mark.parametrize("same", [{"dtype": "f4"}, {"shape": [5, 1]}, {"name": "other"}, {"num_threads": 2}], ids=str)
-def test_shared_name_with_options_that_change_no_result_attaches(make, same):
+def test_shared_name_attaches_despite_options_that_do_not_affect_results(make, same):
     name = make.shared_name()
     first = make.sparse(**SPEC, shared_name=name)
     accept(first, [0], [1.0])
@@ -97,7 +97,7 @@ def test_shared_name_of_groups_compares_members(make):
             make.group(wrong, shared_name=name)
 
 
-def test_shared_name_lives_as_long_as_a_handle_to_it(make):
+def test_shared_name_lives_until_its_last_handle_is_closed(make):
     name = make.shared_name()
     one, other = make.sparse(**SPEC, shared_name=name), make.sparse(**SPEC, shared_name=name)
     accept(one, [0], [1.0])
@@ -109,7 +109,7 @@ def test_shared_name_lives_as_long_as_a_handle_to_it(make):
     assert make.sparse("float64", None, shared_name=name).num_accumulated() == 0
 
 
-def test_shared_name_ends_with_the_last_handle_even_if_nobody_closed_it(make):
+def test_shared_name_is_freed_when_the_last_handle_is_garbage_collected(make):
     name = make.shared_name()
     acc = make.sparse(**SPEC, shared_name=name)
     accept(acc, [0], [1.0])
@@ -118,7 +118,7 @@ def test_shared_name_ends_with_the_last_handle_even_if_nobody_closed_it(make):
     assert make.sparse("float64", (5, 1), shared_name=name).num_accumulated() == 0
 
 
-def test_shared_name_closed_for_all_is_free_again(make):
+def test_shared_name_is_freed_by_close_for_all(make):
     name = make.shared_name()
     one, other = make.sparse(**SPEC, shared_name=name), make.sparse(**SPEC, shared_name=name)
     one.close(for_all=True)
@@ -127,18 +127,18 @@ def test_shared_name_closed_for_all_is_free_again(make):
 
 
 @pytest.mark.parametrize("name", [3, b"x", ("a",)])
-def test_shared_name_that_is_no_string_raises(make, name):
+def test_non_string_shared_name_is_rejected(make, name):
     with pytest.raises(gq.InvalidArgumentError, match="shared_name"):
         make.sparse("float32", shared_name=name)
 
 
 def test_shared_name_that_is_a_reduction_type_raises(make):
-    """It is the third argument of a spec, and would make rounds of the wrong mean that accumulators share."""
+    """A spec's third argument is the reduction type. Here the same mistake would share state and use the wrong mean."""
     with pytest.raises(gq.InvalidArgumentError, match="reduction type 'MEAN_BY_COUNT'; pass it as reduction_type="):
         gq.SparseConditionalAccumulator("float32", (5, 1), "MEAN_BY_COUNT")
 
 
-def test_shared_name_used_by_many_threads_at_once_makes_one(make, run_thread):
+def test_concurrent_threads_with_one_shared_name_create_one_accumulator(make, run_thread):
     name = make.shared_name()
     calls = [run_thread(make.sparse, **SPEC, shared_name=name) for _ in range(8)]
     handles = [call.result() for call in calls]
@@ -147,7 +147,7 @@ def test_shared_name_used_by_many_threads_at_once_makes_one(make, run_thread):
     assert {handle.num_accumulated() for handle in handles} == {8}
 
 
-def test_attach_brings_no_spec_and_shares_the_round_also_of_this_process(make, target):
+def test_attach_needs_no_spec_and_shares_the_accumulator(make, target):
     name = make.shared_name()
     acc = make.sparse(**SPEC, shared_name=name)
     with gq.attach(name, target) as other:

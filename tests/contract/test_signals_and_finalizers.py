@@ -1,4 +1,4 @@
-"""Moments nobody plans: signal handlers, finalizers, exits, closed loops, threads that cannot start."""
+"""Signal handlers, finalizers, interpreter exit, closed event loops and threads that fail to start."""
 
 import asyncio
 import gc
@@ -19,7 +19,7 @@ from tests.support import TIMEOUT, Call, accept, available_engines, column, only
 
 
 def run_python(code, *arguments):
-    """Run code in a process of its own and return what it printed; it must end well and without a word of complaint."""
+    """Run code in a subprocess, assert that it succeeds with an empty stderr, and return its stdout."""
     done = subprocess.run(
         [sys.executable, "-c", code, *arguments], capture_output=True, text=True, timeout=60, check=False
     )
@@ -54,12 +54,12 @@ print(nested > 20, total == accepted + nested)
 
 @pytest.mark.posix
 @pytest.mark.slow
-def test_methods_called_by_a_signal_handler_neither_block_nor_lose_anything(engine):
+def test_calls_from_a_signal_handler_neither_block_nor_lose_gradients(engine):
     assert run_python(SIGNALS, engine).split() == ["True", "True"]
 
 
 @only_local("only there a call can hold the lock of the round")
-def test_wait_in_a_signal_handler_that_interrupted_a_call_is_rejected(make):
+def test_blocking_take_in_a_signal_handler_under_the_lock_raises(make):
     acc = make.sparse("float32", (2, 1))
     with acc._target._round._lock, pytest.raises(gq.GradQuorumError, match="signal handler"):
         acc.take_grad(1)
@@ -89,12 +89,12 @@ def test_methods_called_by_a_finalizer_under_the_lock_do_not_block(make):
 
 
 @only_local("only there a finalizer can interrupt the round")
-def test_finalizer_at_any_allocation_of_a_take_sees_a_whole_round_and_loses_nothing(make):
+def test_finalizer_during_a_take_sees_a_consistent_state_and_loses_nothing(make):
     acc = make.sparse("float32", (2, 1))
     found, looking, tuples = [], True, []
 
     class Looker:
-        """Looks at the accumulator once, when garbage is collected."""
+        """An object that reads the accumulator once, when the garbage collector finalizes it."""
 
         def __init__(self):
             self.circle = self
@@ -107,7 +107,7 @@ def test_finalizer_at_any_allocation_of_a_take_sees_a_whole_round_and_loses_noth
     try:
         for step in range(400):
             accept(acc, [0], [1.0])
-            tuples.extend([(None, step, step, step) for _ in range(2500 if step == 0 else 20)])  # none to reuse
+            tuples.extend([(None, step, step, step) for _ in range(2500 if step == 0 else 20)])  # Empty the free list.
             Looker()
             gc.set_threshold(1 + step % 100, 1000, 1000)
             gradient = acc.take_grad(1, timeout=0)
@@ -142,11 +142,11 @@ for _ in range(20):
 """
 
 
-# The reference engine merges with `np.unique`: before Python 3.14 a daemon thread that the exit meets in its C++ aborts
-# the program. That is not ours to mend.
+# The reference engine merges with `np.unique`. Before Python 3.14, the program aborts if it exits while a daemon
+# thread is in that function's C++ code. gradquorum cannot fix this.
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", [name for name in available_engines() if name != "reference"])
-def test_exit_while_daemon_threads_are_in_the_engine_is_a_clean_one(engine):
+def test_exit_is_clean_while_daemon_threads_are_in_the_engine(engine):
     for _ in range(3):
         assert run_python(EXIT, engine) == ""
 
@@ -170,13 +170,13 @@ for _ in range(2000):
 @pytest.mark.parametrize("engine", available_engines())
 @pytest.mark.slow
 @pytest.mark.one_case
-def test_exit_while_daemon_threads_submit_lists_is_a_clean_one(engine):
+def test_exit_is_clean_while_daemon_threads_apply_lists(engine):
     for _ in range(6):
         assert run_python(EXIT_WITH_LISTS, engine) == ""
 
 
 def close_loop_of_a_served_take(acc):
-    """Let a coroutine's take be served with a gradient of 1, but close its event loop before that gets the result."""
+    """Serve an async take with a gradient of 1, but close its event loop before the result is delivered."""
     loop = asyncio.new_event_loop()
     task = loop.create_task(acc.take_grad_async(1))
     loop.run_until_complete(asyncio.sleep(0))
@@ -194,7 +194,7 @@ def close_loop_of_a_served_take(acc):
     task._log_destroy_pending = False
 
 
-def test_coroutine_whose_loop_was_closed_leaves_its_round_to_the_next_take(make):
+def test_async_take_on_a_closed_loop_leaves_its_round_to_the_next_take(make):
     acc = make.sparse("float32", (2, 1))
     close_loop_of_a_served_take(acc)
     assert acc.num_undelivered == 1
@@ -203,7 +203,7 @@ def test_coroutine_whose_loop_was_closed_leaves_its_round_to_the_next_take(make)
 
 @only_local("there each kind of take looks for such rounds itself")
 @pytest.mark.parametrize("kind", ["take_grad", "submit_take", "take_grad_async"])
-def test_take_right_after_one_whose_loop_was_closed_gets_its_round(make, kind):
+def test_every_kind_of_take_reclaims_the_round_of_a_closed_loop(make, kind):
     takes = {
         "take_grad": lambda acc: acc.take_grad(1, timeout=0),
         "submit_take": lambda acc: acc.submit_take(1, timeout=0).result(TIMEOUT),
@@ -215,7 +215,7 @@ def test_take_right_after_one_whose_loop_was_closed_gets_its_round(make, kind):
 
 
 @only_local("for a server see tests/targets/process/test_closing.py")
-def test_take_does_not_wait_forever_behind_one_whose_event_loop_was_closed(make, run_thread, monkeypatch):
+def test_take_does_not_hang_behind_an_async_take_on_a_closed_loop(make, run_thread, monkeypatch):
     monkeypatch.setattr(background_take, "_POLL_SECONDS", 0.01)
     acc, loop = make.sparse("float32", (2, 1)), asyncio.new_event_loop()
     task = loop.create_task(acc.take_grad_async(5))
@@ -229,7 +229,7 @@ def test_take_does_not_wait_forever_behind_one_whose_event_loop_was_closed(make,
 
 
 @only_local("only there threads share a host")
-def test_coroutine_whose_loop_was_closed_is_reclaimed_by_several_threads_at_once(make, monkeypatch):
+def test_two_threads_can_reclaim_an_async_take_on_a_closed_loop_at_once(make, monkeypatch):
     acc = make.sparse("float32", (2, 1))
     loop = asyncio.new_event_loop()
     task = loop.create_task(acc.take_grad_async(1))
@@ -279,7 +279,7 @@ def test_result_of_a_dropped_future_is_freed_at_once(make):
         for _ in range(1000):
             if gradient() is None:
                 break
-            threading.Event().wait(0.001)  # the thread that merged lets go of it
+            threading.Event().wait(0.001)  # The merging thread may still hold a reference.
         assert gradient() is None
     finally:
         gc.enable()
@@ -287,7 +287,7 @@ def test_result_of_a_dropped_future_is_freed_at_once(make):
 
 @only_local("only there a take has a timer")
 @pytest.mark.parametrize("timeout", [None, 1e6])
-def test_take_that_ends_before_its_deadline_is_watched_leaves_no_timer(make, monkeypatch, timeout):
+def test_take_that_finishes_before_its_timer_is_set_leaves_no_timer(make, monkeypatch, timeout):
     timers, ended = [], threading.Event()
 
     def stop(job, original=background_take.BackgroundTake.stop):
@@ -295,7 +295,7 @@ def test_take_that_ends_before_its_deadline_is_watched_leaves_no_timer(make, mon
         ended.set()
 
     class Late:
-        """Sets timers when the take has ended."""
+        """A scheduler that sets timers only after the take has finished."""
 
         def __getattr__(self, name):
             return getattr(background_module.background, name)
@@ -313,7 +313,7 @@ def test_take_that_ends_before_its_deadline_is_watched_leaves_no_timer(make, mon
     assert [timer.call for timer in timers] == [None]
 
 
-def test_thread_that_cannot_start_spoils_no_later_future(make, monkeypatch):
+def test_failure_to_start_a_thread_does_not_break_later_futures(make, monkeypatch):
     acc = make.sparse("float32", (2, 1))
     fresh = background_module.Background()
     for module in (local, background_take):
@@ -333,7 +333,7 @@ def test_thread_that_cannot_start_spoils_no_later_future(make, monkeypatch):
         acc.submit_take(1, timeout=0.01).result(TIMEOUT)
 
 
-def test_callbacks_that_wait_hold_up_no_other_future(make):
+def test_blocking_callbacks_do_not_delay_other_futures(make):
     acc, other = make.sparse("float32", (2, 1)), make.sparse("float32", (2, 1))
     release, waiting = threading.Event(), threading.Semaphore(0)
 
@@ -361,7 +361,7 @@ class Failing(logging.Handler):
         raise OSError("the log is full")
 
 
-def test_log_handler_that_fails_ends_neither_takes_nor_timers(make, monkeypatch):
+def test_failing_log_handler_breaks_neither_takes_nor_timers(make, monkeypatch):
     monkeypatch.setattr(waits, "FIRST_LOG_SECONDS", 0.01)
     logger, handler = logging.getLogger("gradquorum"), Failing()
     logger.addHandler(handler)
@@ -378,8 +378,8 @@ def test_log_handler_that_fails_ends_neither_takes_nor_timers(make, monkeypatch)
 
 
 @only_local("only there a signal handler interrupts a compaction: a server runs them in threads of its own")
-def test_compaction_within_a_compaction_loses_no_gradient(make):
-    # The profiler's hook stands for a signal handler at the worst of moments: the prefix is chosen, but not yet marked.
+def test_nested_compaction_loses_no_gradient(make):
+    # The profiler hook simulates a signal handler that runs after the prefix is chosen, but before it is marked.
     acc = make.sparse("int64", (5000, 1), reduction_type="SUM")
     ids, ones = np.arange(5000), np.ones((5000, 1), np.int64)
     nested = 0

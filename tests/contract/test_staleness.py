@@ -1,4 +1,4 @@
-"""Late gradients: the policies by name, windows, and what holds for each policy."""
+"""Late gradients: constructing staleness policies, `Window`, and behavior common to all policies."""
 
 import math
 
@@ -11,7 +11,7 @@ from gradquorum.core.inputs.staleness import from_words, to_words
 from tests.late import POLICIES, at_step, late, only_where_functions_are
 from tests.support import accept, assert_rows, column, unchanged
 
-# Names
+# Constructing policies
 
 
 @pytest.mark.parametrize("policy", POLICIES, ids=repr)
@@ -22,11 +22,11 @@ def test_policies_are_accepted_by_all_accumulators(make, policy):
 
 
 @only_where_functions_are
-def test_function_of_the_user_is_a_policy(make):
+def test_custom_weight_function_is_accepted(make):
     assert make.sparse(staleness=Weighted(math.exp)).num_deferred == 0
 
 
-def test_function_of_the_user_is_rejected_where_it_would_have_to_travel(make, target):
+def test_custom_weight_function_is_rejected_on_remote_targets(make, target):
     if target == "local":
         return
     with pytest.raises(gq.InvalidArgumentError, match=r"another process.*use 'inverse' or 'exponential'"):
@@ -34,7 +34,7 @@ def test_function_of_the_user_is_rejected_where_it_would_have_to_travel(make, ta
 
 
 @pytest.mark.parametrize("policy", ["loose", None, 3, Window, "window", ...], ids=repr)
-def test_what_is_no_policy_is_rejected(make, policy):
+def test_invalid_staleness_policy_is_rejected(make, policy):
     with pytest.raises(gq.InvalidArgumentError, match="staleness: expected"):
         make.sparse(staleness=policy)
 
@@ -47,18 +47,18 @@ def test_what_is_no_policy_is_rejected(make, policy):
         lambda: Weighted(max_lag=-1),
     ],
 )  # fmt: skip
-def test_policies_reject_what_they_cannot_be(bad):
+def test_policies_reject_invalid_arguments(bad):
     with pytest.raises(gq.InvalidArgumentError, match="expected"):
         bad()
 
 
 @pytest.mark.parametrize("weight", ["inverse", math.exp])
-def test_decay_is_rejected_where_it_would_do_nothing(weight):
+def test_decay_is_rejected_without_exponential_weights(weight):
     with pytest.raises(gq.InvalidArgumentError, match="decay: expected None unless weight='exponential'"):
         Weighted(weight, decay=0.9)
 
 
-def test_policies_are_equal_if_they_say_the_same_and_do_not_change():
+def test_policies_compare_by_value_and_are_immutable():
     assert Window(2) == Window(2) != Window(3)
     assert Weighted() == Weighted("inverse") != Weighted("exponential")
     assert Weighted("exponential") != Weighted("exponential", decay=0.25)
@@ -71,20 +71,20 @@ def test_policies_are_equal_if_they_say_the_same_and_do_not_change():
 
 
 @pytest.mark.parametrize("policy", POLICIES, ids=repr)
-def test_policies_travel_as_plain_words(policy):
+def test_policies_round_trip_through_serialization(policy):
     words = to_words(policy)
     assert all(word is None or isinstance(word, str | int | float) for word in words)
     assert from_words(words) == policy
     assert repr(from_words(words)) == repr(policy)
 
 
-def test_function_of_the_user_does_not_travel():
+def test_custom_weight_function_cannot_be_serialized():
     with pytest.raises(gq.InvalidArgumentError, match="another process"):
         to_words(Weighted(math.exp))
 
 
 @pytest.mark.parametrize("words", [[], ["Loose"], ["Window"], ["Window", "x"], [["Window"]]], ids=repr)
-def test_words_of_no_policy_are_rejected(words):
+def test_malformed_serialized_policy_is_rejected(words):
     with pytest.raises(gq.InvalidArgumentError):
         from_words(words)
 
@@ -135,15 +135,15 @@ def test_window_gradient_has_to_match_the_row_shape_of_the_round(make):
     accept(acc, [0], [1.0])
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="Shape mismatch"):
         late(acc, [0], np.ones((1, 2), np.float32), 1)
-    assert late(acc, [0], np.ones((1, 2), np.float32), 2).status is ApplyStatus.STALE  # it is dropped, whatever it is
+    assert late(acc, [0], np.ones((1, 2), np.float32), 2).status is ApplyStatus.STALE  # A stale row is not checked.
 
 
-def test_window_gradient_that_is_not_finite_is_skipped_like_any_other(make):
+def test_window_skips_a_nonfinite_late_gradient(make):
     acc = at_step(make.sparse(staleness=Window(1), on_nonfinite="skip"), 1)
     assert late(acc, [0], [np.nan], 1).status is ApplyStatus.SKIPPED
 
 
-def test_warning_of_a_dropped_gradient_is_given_only_when_it_is_dropped(make):
+def test_stale_warning_is_issued_only_for_dropped_gradients(make):
     for policy in (Window(1), Weighted(), Defer()):
         acc = at_step(make.sparse(staleness=policy), 1)
         acc.apply_grad([0], column(1.0), local_step=0)  # warnings are errors in these tests

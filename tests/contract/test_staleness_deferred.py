@@ -41,7 +41,7 @@ def test_deferred_gradients_go_to_the_front_of_the_next_round_in_order_of_arriva
     assert_rows(acc.take_grad(3), [0], [0.0])  # (1e8 + 1) - 1e8, in this order, is 0 in float32
 
 
-def test_deferred_gradient_is_checked_once(make):
+def test_retry_of_a_deferred_gradient_is_a_duplicate(make):
     acc = at_step(make.sparse(staleness=Defer()), 1)
     assert late(acc, [0], [1.0], 1, worker="a", sequence=7).status is ApplyStatus.DEFERRED
     again = late(acc, [0], [1.0], 1, worker="a", sequence=7)
@@ -67,24 +67,24 @@ def test_deferred_gradients_count_towards_max_per_worker_of_the_round_they_join(
     acc = at_step(make.sparse(staleness=Defer(), max_per_worker=1), 1)
     assert late(acc, [0], [1.0], 1, worker="a").status is ApplyStatus.DEFERRED
     assert late(acc, [0], [1.0], 1, worker="a").status is ApplyStatus.REFUSED
-    accept(acc, [0], [5.0], worker="a")  # the open round is another one
+    accept(acc, [0], [5.0], worker="a")  # This gradient joins the open round, not the next one.
     acc.take_grad(1)
     assert apply(acc, [0], [5.0], worker="a").status is ApplyStatus.REFUSED
     assert_rows(acc.take_grad(1), [0], [1.0])
 
 
-def test_deferred_gradient_waits_longer_when_an_exact_take_leaves_its_worker_no_place(make):
+def test_gradient_stays_deferred_if_an_exact_take_leaves_its_worker_at_the_limit(make):
     acc = at_step(make.sparse(staleness=Defer(), max_per_worker=1, compact=False), 1)
     late(acc, [0], [1.0], 1, worker="a")
     accept(acc, [0], [5.0], worker="b")
     accept(acc, [0], [7.0], worker="a")
     assert_rows(acc.take_grad(1, exact=True), [0], [5.0])
-    assert (acc.num_accumulated(), acc.num_deferred) == (1, 1)  # 7 was left, so 1 has no place
+    assert (acc.num_accumulated(), acc.num_deferred) == (1, 1)  # The gradient 7 remains, so the gradient 1 cannot join.
     assert_rows(acc.take_grad(1), [0], [7.0])
     assert_rows(acc.take_grad(1), [0], [1.0])
 
 
-def test_deferred_gradient_waits_longer_when_an_exact_take_leaves_rows_of_another_shape(make):
+def test_gradient_stays_deferred_if_an_exact_take_leaves_another_row_shape(make):
     acc = at_step(make.sparse(staleness=Defer(), compact=False), 1)
     late(acc, [0], np.ones((1, 2), np.float32), 1)
     for _ in range(2):
@@ -95,12 +95,12 @@ def test_deferred_gradient_waits_longer_when_an_exact_take_leaves_rows_of_anothe
     assert acc.take_grad(1).values.shape == (1, 2)
 
 
-def test_take_is_not_hopeless_while_deferred_gradients_can_serve_it(make):
+def test_take_keeps_waiting_while_deferred_gradients_can_complete_its_quorum(make):
     acc = make.sparse(staleness=Defer(), max_per_worker=1, expected_workers=2)
     leaving, _ = (acc.worker(name) for name in "ab")
     acc.set_global_step(1)
     late(acc, [0], [1.0], 1, worker="a")
-    first, second = acc.submit_take(1), acc.submit_take(2)  # the second needs what "a" has left behind
+    first, second = acc.submit_take(1), acc.submit_take(2)  # The second take needs the deferred gradient of "a".
     leaving.leave()
     assert not second.done()
     accept(acc, [0], [2.0], worker="b")
@@ -108,10 +108,10 @@ def test_take_is_not_hopeless_while_deferred_gradients_can_serve_it(make):
     accept(acc, [0], [3.0], worker="b")
     assert_rows(second.result(TIMEOUT), [0], [2.0])
     with pytest.raises(gq.UnavailableError):
-        acc.take_grad(2)  # now there is nothing left of it
+        acc.take_grad(2)  # The deferred gradient has been consumed.
 
 
-def test_take_is_hopeless_when_deferred_gradients_could_serve_it_only_a_round_later(make):
+def test_take_fails_if_deferred_gradients_would_join_a_round_too_late(make):
     acc = make.sparse(staleness=Defer(), max_per_worker=1, expected_workers=2)
     leaving, _ = (acc.worker(name) for name in "ab")
     acc.set_global_step(1)
@@ -121,13 +121,13 @@ def test_take_is_hopeless_when_deferred_gradients_could_serve_it_only_a_round_la
         acc.take_grad(2, timeout=0)
 
 
-def test_deferred_gradient_that_is_not_finite_is_skipped(make):
+def test_nonfinite_gradient_is_skipped_instead_of_deferred(make):
     acc = at_step(make.sparse(staleness=Defer(), on_nonfinite="skip"), 1)
     assert late(acc, [0], [np.inf], 1).status is ApplyStatus.SKIPPED
     assert acc.num_deferred == 0
 
 
-def test_deferred_gradients_are_part_of_the_budget(make):
+def test_deferred_gradients_count_toward_max_bytes(make):
     acc = at_step(make.sparse("float64", staleness=Defer(), max_bytes=2000), 1)
     row = np.ones((1, 100))
     assert late(acc, [0], row, 1).status is ApplyStatus.DEFERRED
@@ -142,14 +142,14 @@ def test_deferred_gradients_are_part_of_the_budget(make):
 def test_deferred_gradients_of_different_row_shapes_are_rejected(make):
     acc = at_step(make.sparse(staleness=Defer()), 1)
     accept(acc, [0], np.ones((1, 3), np.float32))
-    late(acc, [0], np.ones((1, 2), np.float32), 1)  # the next round may be of another shape than this one
+    late(acc, [0], np.ones((1, 2), np.float32), 1)  # The next round may have a different row shape.
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="Shape mismatch: expected values dim 1 to be 2"):
         late(acc, [0], np.ones((1, 4), np.float32), 1)
     assert acc.take_grad(1).values.shape == (1, 3)
     assert acc.take_grad(1).values.shape == (1, 2)
 
 
-def test_deferred_gradient_whose_round_is_interrupted_is_in_the_next_delivered_one(make, engine):
+def test_deferred_gradient_survives_an_interrupted_take(make, engine):
     acc = at_step(make.sparse(staleness=Defer()), 1)
     late(acc, [0], [1.0], 1)
     accept(acc, [0], [5.0])

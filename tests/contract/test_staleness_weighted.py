@@ -56,11 +56,11 @@ def test_weighted_dense_divides_by_the_sum_of_the_weights(make, reduction, expec
     np.testing.assert_allclose(acc.take_grad(2), expected, rtol=1e-15)
 
 
-def test_weighted_keeps_subnormals_where_another_library_has_them_flushed(make):
+def test_weighted_keeps_subnormals_when_flush_to_zero_is_enabled(make):
     four = np.array([[np.finfo(np.float32).smallest_subnormal * 4]], np.float32)
     sparse, dense = (at_step(new("float32", staleness=Weighted("inverse")), 1) for new in (make.sparse, make.dense))
     with flushed_subnormals():
-        for step in (1, 0):  # the second one counts half
+        for step in (1, 0):  # The second gradient has the weight 1/2.
             assert sparse.apply_grad([0], four, local_step=step)
             assert dense.apply_grad(four, local_step=step)
         means = sparse.take_grad(2, timeout=0).values, dense.take_grad(2, timeout=0)
@@ -68,7 +68,7 @@ def test_weighted_keeps_subnormals_where_another_library_has_them_flushed(make):
         assert_same_bits(mean, four)
 
 
-def test_weighted_group_weights_every_member_and_divides_by_those_that_carried_it(make):
+def test_weighted_group_divides_each_member_by_the_weights_that_included_it(make):
     members = {
         "rows": gq.SparseSpec("float64"),
         "bias": gq.DenseSpec("float64"),
@@ -79,7 +79,7 @@ def test_weighted_group_weights_every_member_and_divides_by_those_that_carried_i
     group.apply({"rows": ([0], [[6.0]]), "w": [6.0]}, local_step=1, weight=3)
     group.apply({"rows": ([0], [[2.0]]), "bias": [8.0], "w": [2.0]}, local_step=0, weight=4)
     gradients = group.take(2)
-    np.testing.assert_allclose(gradients["rows"].values.ravel(), [7 / 1.5])  # the weight of the caller is not for it
+    np.testing.assert_allclose(gradients["rows"].values.ravel(), [7 / 1.5])  # This member ignores the caller's weight.
     np.testing.assert_allclose(gradients["bias"], [8.0])
     np.testing.assert_allclose(gradients["w"], [(18 + 4) / 5])
 
@@ -93,7 +93,7 @@ def test_weighted_group_weights_every_member_and_divides_by_those_that_carried_i
     ],
     ids=repr,
 )
-def test_weights_are_those_of_the_formula(make, policy, weights):
+def test_builtin_weights_match_their_formulas(make, policy, weights):
     acc = at_step(make.sparse("float64", reduction_type="SUM", staleness=policy), 2)
     for lag in range(3):
         assert late(acc, [lag], [1.0], lag)
@@ -101,14 +101,14 @@ def test_weights_are_those_of_the_formula(make, policy, weights):
 
 
 @only_where_functions_are
-def test_weights_are_those_of_the_function(make):
+def test_custom_function_determines_the_weights(make):
     policy = Weighted(lambda lag: 1 / (1 + lag) ** 2)
-    test_weights_are_those_of_the_formula(make, policy, [1, 0.25, 1 / 9])
+    test_builtin_weights_match_their_formulas(make, policy, [1, 0.25, 1 / 9])
 
 
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16", "float32", "float64", "complex64", "complex128"])
 @pytest.mark.parametrize("reduction", ["MEAN", "SUM", "MEAN_BY_COUNT", "MEAN_BY_WEIGHT"])
-def test_weighted_is_bitwise_identical_to_strict_as_long_as_nobody_is_late(make, dtype, reduction):
+def test_weighted_is_bitwise_identical_to_strict_without_late_gradients(make, dtype, reduction):
     rng = np.random.default_rng(5)
     accs = [make.sparse(dtype, reduction_type=reduction, staleness=policy) for policy in ("strict", Weighted())]
     for _ in range(7):
@@ -126,7 +126,7 @@ def test_weighted_is_bitwise_identical_to_strict_as_long_as_nobody_is_late(make,
 @pytest.mark.parametrize("compact", [True, False])
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16", "float32", "float64", "complex64"])
 @pytest.mark.parametrize("reduction", ["MEAN", "SUM", "MEAN_BY_COUNT", "MEAN_BY_WEIGHT"])
-def test_weighted_rounds_are_bitwise_identical_on_both_engines_also_compacted(dtype, reduction, compact):
+def test_weighted_is_bitwise_identical_on_both_engines(dtype, reduction, compact):
     results = []
     for engine in ("reference", "native"):
         rng = np.random.default_rng(7)
@@ -134,7 +134,7 @@ def test_weighted_rounds_are_bitwise_identical_on_both_engines_also_compacted(dt
             dtype, reduction_type=reduction, staleness=Weighted("inverse"), engine=engine, compact=compact
         )
         acc.set_global_step(10)
-        for _ in range(40):  # 1 MiB is where compaction begins
+        for _ in range(40):  # Compaction begins at 1 MiB.
             ids = rng.integers(0, 600, 500)
             values = rng.standard_normal((500, 16)).astype(acc.dtype)
             assert acc.apply_grad(ids, values, local_step=int(rng.integers(6, 11)))
@@ -146,14 +146,14 @@ def test_weighted_rounds_are_bitwise_identical_on_both_engines_also_compacted(dt
 
 
 @pytest.mark.parametrize("max_lag", [0, 1, 2])
-def test_weighted_drops_beyond_its_max_lag_and_weighs_up_to_it(make, max_lag):
+def test_weighted_accepts_up_to_max_lag_and_drops_beyond(make, max_lag):
     acc = at_step(make.sparse("float64", reduction_type="SUM", staleness=Weighted("exponential", max_lag=max_lag)), 4)
     accepted = [bool(late(acc, [lag], [1.0], lag)) for lag in range(4)]
     assert accepted == [lag <= max_lag for lag in range(4)]
     assert_rows(acc.take_grad(1), range(max_lag + 1), [1, 0.5, 0.25][: max_lag + 1])
 
 
-def test_weighted_drops_what_weighs_nothing_in_the_accumulate_dtype(make):
+def test_weighted_drops_a_gradient_whose_weight_underflows(make):
     acc = at_step(make.sparse("float32", staleness=Weighted("exponential")), 1000)
     assert late(acc, [0], [1.0], 100)
     assert late(acc, [0], [1.0], 200).status is ApplyStatus.STALE  # 2 ** -200 is 0 in float32
@@ -162,7 +162,7 @@ def test_weighted_drops_what_weighs_nothing_in_the_accumulate_dtype(make):
 
 
 @pytest.mark.parametrize("dtypes", [("float32", "float64"), ("float64", "float32")])
-def test_weighted_group_drops_a_gradient_that_weighs_nothing_for_one_member(make, dtypes):
+def test_weighted_group_drops_a_gradient_if_one_member_weight_underflows(make, dtypes):
     members = {dtype: gq.DenseSpec(dtype, ()) for dtype in dtypes}
     group = make.group(members, staleness=Weighted("exponential"))
     group.set_global_step(1000)
@@ -170,7 +170,7 @@ def test_weighted_group_drops_a_gradient_that_weighs_nothing_for_one_member(make
         assert group.apply(dict.fromkeys(dtypes, 1.0), local_step=800).status is ApplyStatus.STALE
 
 
-def test_weighted_drops_nothing_but_the_lag_says_how_late_it_was(make):
+def test_weighted_accepts_a_late_gradient_and_reports_its_lag(make):
     acc = at_step(make.sparse(staleness=Weighted()), 7)
     receipt = late(acc, [0], [1.0], 7)
     assert (receipt.status, receipt.lag, bool(receipt)) == (ApplyStatus.ACCEPTED, 7, True)
@@ -178,28 +178,28 @@ def test_weighted_drops_nothing_but_the_lag_says_how_late_it_was(make):
 
 @only_where_functions_are
 @pytest.mark.parametrize("weight", [0, -1, 1.5, math.nan, math.inf, "1", None, True], ids=repr)
-def test_function_that_returns_no_weight_is_an_error_and_nothing_has_changed(make, weight):
+def test_invalid_result_of_the_weight_function_raises_and_changes_nothing(make, weight):
     acc = at_step(make.sparse(staleness=Weighted(lambda lag: weight)), 1)
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="weight above 0"):
         late(acc, [0], [1.0], 1)
-    accept(acc, [0], [1.0])  # in time: the function is not asked
+    accept(acc, [0], [1.0])  # The function is not called for a gradient without lag.
 
 
 @only_where_functions_are
-def test_error_of_the_function_reaches_the_caller_and_nothing_has_changed(make):
+def test_exception_in_the_weight_function_propagates_and_changes_nothing(make):
     acc = at_step(make.sparse(staleness=Weighted(lambda lag: 1 / 0)), 1)
     with unchanged(acc), pytest.raises(ZeroDivisionError):
         late(acc, [0], [1.0], 1)
 
 
 @only_where_functions_are
-def test_function_is_not_asked_beyond_its_max_lag(make):
+def test_weight_function_is_not_called_beyond_max_lag(make):
     acc = at_step(make.sparse(staleness=Weighted([1, 0.5].__getitem__, max_lag=1)), 4)
     assert [late(acc, [0], [1.0], lag).status.name for lag in (1, 2, 3)] == ["ACCEPTED", "STALE", "STALE"]
 
 
 @only_where_functions_are
-def test_retry_is_a_duplicate_whatever_the_function_says_of_its_lag(make):
+def test_retry_is_a_duplicate_even_if_the_weight_function_would_raise(make):
     acc = at_step(make.sparse(staleness=Weighted({1: 0.5}.__getitem__)), 1)
     assert late(acc, [0], [1.0], 1, worker="a", sequence=0)
     acc.set_global_step(50)
@@ -214,7 +214,7 @@ def test_retry_is_a_duplicate_whatever_the_function_says_of_its_lag(make):
     [("strict", "STALE"), (Window(2**63 - 1), "STALE"), (Weighted(), "ACCEPTED"), (Defer(), "DEFERRED")],
     ids=repr,
 )
-def test_any_two_steps_of_int64_make_a_lag(make, policy, status):
+def test_lag_between_extreme_int64_steps_does_not_overflow(make, policy, status):
     acc = at_step(make.sparse("float64", staleness=policy), 2**63 - 1)
     receipt = apply(acc, [0], [1.0], local_step=-(2**63), worker="a", sequence=0)
     assert (receipt.status.name, receipt.lag) == (status, 2**64 - 1)
@@ -224,9 +224,9 @@ def test_any_two_steps_of_int64_make_a_lag(make, policy, status):
 
 
 @only_where_functions_are
-def test_function_may_use_the_accumulator_as_it_runs_outside_the_lock(make, run_thread):
+def test_weight_function_runs_outside_the_lock(make, run_thread):
     def weight(lag):
-        return run_thread(acc.num_accumulated).result() and 0.5  # another thread gets the lock
+        return run_thread(acc.num_accumulated).result() and 0.5  # Another thread must be able to acquire the lock.
 
     acc = at_step(make.sparse("float64", reduction_type="SUM", staleness=Weighted(weight)), 1)
     accept(acc, [0], [1.0])
@@ -236,7 +236,7 @@ def test_function_may_use_the_accumulator_as_it_runs_outside_the_lock(make, run_
 
 @only_where_functions_are
 def test_gradient_is_weighted_for_the_step_at_which_it_is_accepted(make):
-    """The step advances between the weighing and the judgement: it is weighed again."""
+    """The step advances after the weight is computed but before the gradient is accepted, so it is computed again."""
     lags = []
 
     def weight(lag):
@@ -252,7 +252,7 @@ def test_gradient_is_weighted_for_the_step_at_which_it_is_accepted(make):
 
 
 @only_where_functions_are
-def test_gradient_that_turns_out_to_be_in_time_counts_in_full(make):
+def test_gradient_counts_in_full_if_a_rollback_removes_its_lag(make):
     def weight(lag):
         acc.set_global_step(0)
         return 0.5
@@ -279,7 +279,7 @@ def test_empty_late_gradient_counts_by_its_weight(make):
 
 @pytest.mark.parametrize("reduction", ["MEAN", "SUM", "MEAN_BY_COUNT", "MEAN_BY_WEIGHT"])
 @pytest.mark.parametrize("dtype", ["float32", "complex64"])
-def test_round_of_nothing_but_empty_late_gradients_has_no_rows(make, reduction, dtype):
+def test_round_of_only_empty_late_gradients_has_no_rows(make, reduction, dtype):
     acc = at_step(make.sparse(dtype, (5, 3), reduction_type=reduction, staleness=Weighted()), 1)
     apply(acc, [], np.zeros((0,), dtype), local_step=0)
     assert acc.take_grad(1).values.shape == (0, 3)

@@ -13,7 +13,7 @@ from tests.support import accept, apply
 PAUSE = 0.02
 
 
-def test_stats_count_each_status_in_all_and_by_worker(make):
+def test_stats_count_each_status_in_total_and_per_worker(make):
     acc = make.sparse("float32", (5, 1), on_nonfinite="skip", max_per_worker=1)
     acc.set_global_step(3)
     accept(acc, [0], [1.0], worker="a", sequence=0, local_step=3)
@@ -32,7 +32,7 @@ def test_stats_count_each_status_in_all_and_by_worker(make):
     assert {name: (w.accepted, w.stale, w.other) for name, w in stats.workers.items()} == {"a": (1, 0, 5), 7: (0, 5, 4)}
 
 
-def test_stats_count_gradients_without_a_name_only_in_the_totals(make):
+def test_stats_count_anonymous_gradients_only_in_the_totals(make):
     group = make.group({"w": gq.DenseSpec("float32", (1,))}, staleness=gq.Defer())
     group.set_global_step(2)
     for step in (2, 1, 1):
@@ -59,7 +59,7 @@ def test_stats_name_the_worker_whose_gradient_came_last(acc):
     assert [line.split()[0] for line in str(stats).splitlines()[-3:]] == ["worker", "slow", "fast"]
 
 
-def test_stats_keep_any_name_and_print_it_as_text(acc):
+def test_stats_keep_any_worker_name_and_print_it_safely(acc):
     names = [1, "1", 2**70, "\x1b[2J\n", "w\udcff", "", "x" * 1000]
     for name in names:
         accept(acc, [0], [1.0], worker=name)
@@ -70,7 +70,7 @@ def test_stats_keep_any_name_and_print_it_as_text(acc):
     assert all(row.isprintable() and len(row) < 120 for row in rows)
 
 
-def test_stats_are_a_snapshot_that_cannot_be_changed_and_can_be_pickled(acc):
+def test_stats_are_an_immutable_picklable_snapshot(acc):
     accept(acc, [0], [1.0], worker="a")
     stats = acc.stats()
     accept(acc, [0], [1.0], worker="a")
@@ -82,13 +82,13 @@ def test_stats_are_a_snapshot_that_cannot_be_changed_and_can_be_pickled(acc):
         stats.workers["b"] = stats.workers["a"]
 
 
-def test_stats_of_a_closed_handle_raise(acc):
+def test_stats_raise_after_close(acc):
     acc.close()
     with pytest.raises(gq.ClosedError):
         acc.stats()
 
 
-def test_statistics_and_report_outlast_a_run(make, tmp_path):
+def test_stats_and_report_are_available_after_sync_replicas_closes(make, tmp_path):
     acc = make.sparse("float32", (5, 1), expected_workers=1, max_per_worker=1)
     with gq.SyncReplicas(acc, 1, num_workers=1, update=lambda gradient: None) as sync:
         sync.worker(0).apply(([0], [[1.0]]))

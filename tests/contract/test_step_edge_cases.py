@@ -22,7 +22,7 @@ from tests.support import (
 )
 
 
-def test_plain_loop_says_why_instead_of_hanging(make):
+def test_loop_with_the_default_local_step_warns_and_explains_its_timeout(make):
     acc = make.sparse("float32", (5, 1))
     assert acc.apply_grad([0], column(1))
     acc.take_grad(1, timeout=0)
@@ -35,7 +35,7 @@ def test_plain_loop_says_why_instead_of_hanging(make):
         assert words in str(caught.value)
 
 
-def test_plain_loop_with_local_step_none_just_works(make):
+def test_loop_with_local_step_none_accepts_every_gradient(make):
     acc = make.sparse("float32", (5, 1))
     for _ in range(3):
         assert acc.apply_grad([0], column(1), local_step=None)
@@ -52,14 +52,14 @@ def test_stale_gradient_has_a_receipt_and_is_counted(make):
     assert caught.value.num_stale == 1
 
 
-def test_stale_gradient_of_a_bad_id_is_an_error_anyway(make):
+def test_stale_gradient_with_an_invalid_id_still_raises(make):
     acc = make.sparse("float32", (5, 1))
     acc.set_global_step(3)
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="index is 77 exceeded 5"):
         apply(acc, [77], [1.0], local_step=2)
 
 
-def test_step_lowered_is_a_warning_in_the_log(make, caplog):
+def test_lowering_the_step_logs_a_warning(make, caplog):
     acc = make.sparse("float32", (5, 1))
     acc.set_global_step(5)
     with caplog.at_level(logging.WARNING, "gradquorum"):
@@ -68,7 +68,7 @@ def test_step_lowered_is_a_warning_in_the_log(make, caplog):
     assert len(caplog.records) == 1
 
 
-def test_take_is_of_everything_and_exact_of_the_first(make):
+def test_take_returns_all_gradients_and_exact_take_returns_the_oldest(make):
     plain, blocks = make.sparse("float32", (5, 1)), make.sparse("float32", (5, 1), compact=False)
     for value in (1, 2, 3, 10):
         accept(plain, [0], [value])
@@ -108,7 +108,7 @@ def test_waiting_takes_are_first_in_first_out(make, run_thread):
     assert_rows(second.result(), [0], [4.0])
 
 
-def test_take_that_the_live_workers_cannot_satisfy_ends_at_once(make):
+def test_take_fails_at_once_when_the_live_workers_cannot_reach_the_quorum(make):
     acc = make.sparse("float32", (5, 1), expected_workers=64, max_per_worker=1)
     workers = [acc.worker(number) for number in range(64)]
     future = acc.submit_take(60)
@@ -128,7 +128,7 @@ def test_take_that_the_live_workers_cannot_satisfy_ends_at_once(make):
         assert words in str(caught.value)
 
 
-def test_timed_out_take_leaves_everything_as_it_was(make):
+def test_timed_out_take_changes_nothing(make):
     acc = make.sparse("float32", (5, 1))
     with unchanged(acc), pytest.raises(gq.DeadlineExceededError):
         acc.take_grad(1, timeout=0.05)
@@ -145,7 +145,7 @@ def test_close_while_a_take_waits_cancels_it(make, run_thread):
         take.result()
 
 
-def test_bad_apply_between_two_good_ones_is_as_if_it_had_not_been(make):
+def test_bad_apply_between_two_good_ones_changes_nothing(make):
     acc = make.sparse("float32", (6, 1))
     accept(acc, [0], [1.0])
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError):
@@ -156,7 +156,7 @@ def test_bad_apply_between_two_good_ones_is_as_if_it_had_not_been(make):
     assert taken.num_gradients == 2
 
 
-def test_fast_worker_does_not_close_the_step_alone(make):
+def test_fast_worker_cannot_complete_the_quorum_alone(make):
     acc = make.sparse("float32", (5, 1), max_per_worker=1)
     future = acc.submit_take(2)
     accept(acc, [0], [1.0], worker="fast")
@@ -166,7 +166,7 @@ def test_fast_worker_does_not_close_the_step_alone(make):
     assert_rows(future.result(TIMEOUT), [0], [2.0])
 
 
-def test_gradient_sent_again_counts_once(make):
+def test_retried_gradient_counts_once(make):
     acc = make.sparse("float32", (5, 1))
     accept(acc, [0], [1.0], worker=3, sequence=18)
     accept(acc, [0], [1.0], worker=3, sequence=17)
@@ -175,7 +175,7 @@ def test_gradient_sent_again_counts_once(make):
     assert acc.last_sequence(3) == 18
 
 
-def test_result_written_to_changes_nothing_else(make):
+def test_writing_to_a_result_affects_neither_inputs_nor_later_takes(make):
     acc = make.sparse("float32", (5, 1))
     values = column(4.0)
     apply(acc, [0], values)
@@ -244,7 +244,7 @@ def test_two_tables_of_a_group_hold_the_same_gradients(make, run_thread, target)
 
 
 @pytest.mark.slow
-def test_gradients_of_old_parameters_never_pass_as_fresh(make, run_thread, target):
+def test_gradients_from_old_parameters_are_never_accepted(make, run_thread, target):
     acc = make.sparse("float64", (1, 1), compact=False)
     parameters = {"version": 0}
     stop = threading.Event()
@@ -253,7 +253,7 @@ def test_gradients_of_old_parameters_never_pass_as_fresh(make, run_thread, targe
         worker = acc.worker(threading.get_ident())
         while not stop.is_set():
             worker.begin()
-            worker.apply_grad([0], [[float(parameters["version"])]])  # read after the step: at least as new
+            worker.apply_grad([0], [[float(parameters["version"])]])  # never older than the step
 
     workers = [run_thread(work) for _ in range(3)]
     old = 0

@@ -1,4 +1,4 @@
-"""Steps, publishing, rounds (docs/guarantees.md, "Steps")."""
+"""`global_step`, publishing, `rounds` and worker handles (docs/guarantees.md, "Steps")."""
 
 import copy
 import logging
@@ -28,19 +28,19 @@ def test_set_global_step_sets_any_int64(acc, step):
 
 
 @pytest.mark.parametrize("step", [2**63, -(2**63) - 1, 1.0, True, "1", None, [1], np.array([1])])
-def test_set_global_step_to_what_is_no_int64_raises(acc, step):
+def test_set_global_step_rejects_non_int64_values(acc, step):
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError):
         acc.set_global_step(step)
 
 
-def test_set_global_step_takes_a_name(acc):
+def test_set_global_step_accepts_tensorflow_keyword_arguments(acc):
     acc.set_global_step(3, name="set")
     acc.set_global_step(new_global_step=4)
     assert acc.num_accumulated(name="count") == 0
     assert acc.global_step == 4
 
 
-def test_set_global_step_lower_logs_a_warning_and_is_done(acc, caplog):
+def test_lowering_global_step_succeeds_and_logs_a_warning(acc, caplog):
     acc.set_global_step(5)
     with caplog.at_level(logging.WARNING, "gradquorum"):
         acc.set_global_step(1)
@@ -53,14 +53,14 @@ def test_set_global_step_lower_logs_a_warning_and_is_done(acc, caplog):
 
 
 @pytest.mark.parametrize("step", [5, 6])
-def test_set_global_step_not_lower_logs_nothing(acc, caplog, step):
+def test_keeping_or_raising_global_step_logs_nothing(acc, caplog, step):
     acc.set_global_step(5)
     with caplog.at_level(logging.DEBUG, "gradquorum"):
         acc.set_global_step(step)
     assert not caplog.records
 
 
-def test_set_global_step_keeps_what_is_accumulated(acc):
+def test_set_global_step_keeps_accumulated_gradients(acc):
     accept(acc, [0], [1.0])
     acc.set_global_step(9)
     assert acc.num_accumulated() == 1
@@ -78,7 +78,7 @@ def test_step_past_int64_raises_and_never_wraps(acc):
     assert_rows(acc.take_grad(1, timeout=0), [0], [1.0])
 
 
-def test_publish_by_default_is_of_the_current_step(acc):
+def test_publish_defaults_to_the_current_step(acc):
     assert acc.published_step == 0
     acc.set_global_step(4)
     assert acc.published_step == 0
@@ -86,7 +86,7 @@ def test_publish_by_default_is_of_the_current_step(acc):
     assert acc.published_step == 4
 
 
-def test_publish_of_a_given_step(acc):
+def test_publish_accepts_an_explicit_step(acc):
     assert acc.publish(7) == 7
     assert acc.publish(np.int32(9)) == 9
     assert (acc.published_step, acc.global_step) == (9, 0)
@@ -94,7 +94,7 @@ def test_publish_of_a_given_step(acc):
 
 
 @pytest.mark.parametrize("step", [1.0, True, "1", 2**63, [1]])
-def test_publish_of_what_is_no_step_raises(acc, step):
+def test_publish_rejects_an_invalid_step(acc, step):
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError):
         acc.publish(step)
 
@@ -105,7 +105,7 @@ def test_take_does_not_publish(acc):
     assert (acc.published_step, acc.global_step) == (0, 1)
 
 
-def test_wait_published_returns_at_once_if_it_is_out(acc):
+def test_wait_published_returns_at_once_for_a_published_step(acc):
     acc.publish(3)
     assert acc.wait_published(2, timeout=0) == 3
     assert acc.wait_published(3, timeout=0) == 3
@@ -120,7 +120,7 @@ def test_wait_published_waits_for_the_step(acc, run_thread):
     assert [wait.result() for wait in waits[1:]] == [2, 2]
 
 
-def test_wait_published_at_its_deadline_raises_with_figures(acc):
+def test_wait_published_timeout_reports_have_and_need(acc):
     acc.publish(3)
     for timeout in (0, 0.01):
         with unchanged(acc), pytest.raises(gq.DeadlineExceededError) as caught:
@@ -129,12 +129,12 @@ def test_wait_published_at_its_deadline_raises_with_figures(acc):
 
 
 @pytest.mark.parametrize("arguments", [("1",), (1.0,), (None,), (True,)])
-def test_wait_published_for_what_is_no_step_raises(acc, arguments):
+def test_wait_published_rejects_an_invalid_step(acc, arguments):
     with pytest.raises(gq.InvalidArgumentError):
         acc.wait_published(*arguments, timeout=0)
 
 
-def test_rounds_takes_yields_and_publishes_when_the_body_ends(acc):
+def test_rounds_publishes_after_each_loop_body(acc):
     seen = []
     accept(acc, [0], [1.0])
     for grad in acc.rounds(1):
@@ -145,7 +145,7 @@ def test_rounds_takes_yields_and_publishes_when_the_body_ends(acc):
     assert seen == [(0, 0, 1), (1, 1, 2), (2, 2, 3)]
 
 
-def test_rounds_of_a_given_number_take_no_more_and_publish_the_last_step(acc):
+def test_rounds_stops_after_num_rounds_and_publishes_the_last_step(acc):
     accept(acc, [0], [1.0])
     for grad in acc.rounds(1, num_rounds=2):
         assert acc.published_step == grad.step
@@ -154,12 +154,12 @@ def test_rounds_of_a_given_number_take_no_more_and_publish_the_last_step(acc):
 
 
 @pytest.mark.parametrize("number", [0, -1, 1.5, "2"])
-def test_rounds_of_an_invalid_number_raise_at_once(acc, number):
+def test_invalid_num_rounds_raises_at_once(acc, number):
     with pytest.raises(gq.InvalidArgumentError, match="num_rounds"):
         acc.rounds(1, num_rounds=number)
 
 
-def test_rounds_continues_after_one_that_ended_in_its_body(acc):
+def test_rounds_publishes_the_step_left_unpublished_by_a_break(acc):
     accept(acc, [0], [1.0])
     for _ in acc.rounds(1):
         saved = acc.state_dict()
@@ -173,7 +173,7 @@ def test_rounds_continues_after_one_that_ended_in_its_body(acc):
         assert acc.published_step == 1
 
 
-def test_rounds_publishes_no_step_whose_round_was_interrupted_before_the_body_has_applied_it(acc, engine):
+def test_rounds_publishes_an_undelivered_round_only_after_the_loop_body(acc, engine):
     accept(acc, [0], [1.0])
     with failing_merges(engine), pytest.raises(MemoryError):
         acc.take_grad(1, timeout=0)
@@ -192,15 +192,15 @@ def test_rounds_publishes_the_step_of_the_parameters_not_the_current_one(acc):
     rounds = acc.rounds(1)
     next(rounds)
     accept(acc, [0], [2.0])
-    acc.take_grad(1, timeout=0)  # somebody else: the step is 2 now
-    later = acc.submit_take(9)  # keeps the next round of the iterator waiting until it is cancelled
+    acc.take_grad(1, timeout=0)  # Another caller advances the step to 2.
+    later = acc.submit_take(9)  # This take keeps the next round open until it is cancelled.
     accept(acc, [0], [3.0])
     later.cancel()
     next(rounds)
     assert acc.published_step == 1
 
 
-def test_rounds_whose_body_rolls_back_to_an_earlier_step_keep_what_it_publishes(acc):
+def test_rounds_keeps_the_step_published_by_a_rollback_in_the_loop_body(acc):
     acc.set_global_step(6)
     accept(acc, [0], [1.0])
     rounds = acc.rounds(1)
@@ -228,9 +228,9 @@ def test_rounds_raises_at_the_deadline_of_each_take(acc):
         next(rounds)
 
 
-def test_local_step_of_published_parameters_labels_gradients_right(acc):
+def test_gradient_for_the_published_step_is_stale_until_the_next_publish(acc):
     accept(acc, [0], [1.0])
-    acc.take_grad(1, timeout=0)  # the taker has not updated yet
+    acc.take_grad(1, timeout=0)  # The chief has not updated the parameters yet.
     assert apply(acc, [0], [1.0], local_step=acc.published_step - 1).status is gq.ApplyStatus.STALE
     with pytest.warns(gq.StaleGradientWarning):
         assert acc.apply_grad([0], column(1), local_step=acc.published_step).status is gq.ApplyStatus.STALE
@@ -256,7 +256,7 @@ def test_worker_handle_keeps_identity_sequence_and_step(acc):
     assert worker.apply_indexed_slices_grad(gq.IndexedSlices(column(1), [0]))
 
 
-def test_worker_handle_restarted_continues_with_the_next_sequence(acc):
+def test_restarted_worker_continues_with_the_next_sequence(acc):
     accept(acc, [0], [1.0], worker="a", sequence=17)
     worker = acc.worker("a")
     worker.begin()
@@ -264,7 +264,7 @@ def test_worker_handle_restarted_continues_with_the_next_sequence(acc):
     assert acc.last_sequence("a") == 18
 
 
-def test_worker_handle_drop_at_step_0_issues_no_warning(acc):
+def test_stale_gradient_at_step_0_does_not_warn_after_begin(acc):
     worker = acc.worker("a")
     worker.begin()
     acc.set_global_step(1)
@@ -272,7 +272,7 @@ def test_worker_handle_drop_at_step_0_issues_no_warning(acc):
         assert worker.apply_grad(ids, column(1)).status is gq.ApplyStatus.STALE  # warnings are errors here
 
 
-def test_worker_handle_that_never_begins_is_told_when_its_gradients_are_dropped(acc):
+def test_worker_that_never_calls_begin_warns_once_about_stale_gradients(acc):
     acc.set_global_step(7)
     acc.publish()
     worker = acc.worker("a")
@@ -281,10 +281,10 @@ def test_worker_handle_that_never_begins_is_told_when_its_gradients_are_dropped(
     with pytest.warns(gq.StaleGradientWarning, match=r"worker 'a'.*is at step 8. Call begin\(\)") as caught:
         assert worker.apply_grad([0], column(1)).lag == 1
     assert caught[0].filename == __file__
-    assert worker.apply_grad([0], column(1)).lag == 1  # said once
+    assert worker.apply_grad([0], column(1)).lag == 1  # There is no second warning.
 
 
-def test_worker_handle_after_a_failed_apply_continues(acc):
+def test_worker_continues_after_a_failed_apply(acc):
     worker = acc.worker("a")
     worker.begin()
     with pytest.raises(gq.InvalidArgumentError):
@@ -294,7 +294,7 @@ def test_worker_handle_after_a_failed_apply_continues(acc):
     assert acc.num_accumulated() == 2
 
 
-def test_worker_handle_whose_gradient_the_round_rejects_raises_that_and_keeps_its_number(make):
+def test_worker_keeps_its_sequence_when_a_nonfinite_gradient_raises(make):
     worker = make.sparse("float32", on_nonfinite="raise").worker("a")
     with pytest.raises(gq.InvalidArgumentError, match="finite"):
         worker.apply_grad([0], column(np.nan))
@@ -303,12 +303,12 @@ def test_worker_handle_whose_gradient_the_round_rejects_raises_that_and_keeps_it
 
 
 @pytest.mark.parametrize("again", [copy.copy, copy.deepcopy, pickle.dumps])
-def test_worker_handle_is_neither_copied_nor_pickled_as_it_would_number_gradients_twice(acc, again):
+def test_worker_handle_cannot_be_copied_or_pickled(acc, again):
     with pytest.raises(TypeError, match=r"call worker\('a'\) in the receiving process"):
         again(acc.worker("a"))
 
 
-def test_worker_handle_leave_and_with_end_it(acc):
+def test_leave_and_context_manager_close_the_worker_handle(acc):
     with acc.worker("a") as worker:
         worker.begin()
         worker.apply_grad([0], column(1))

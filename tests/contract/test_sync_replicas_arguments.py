@@ -1,4 +1,4 @@
-"""`SyncReplicas`: what it takes, and what it refuses."""
+"""`SyncReplicas`: accepted and rejected arguments."""
 
 import inspect
 import pickle
@@ -11,7 +11,7 @@ from tests.replicas import apply_and_leave, ignore, make_acc
 from tests.support import TIMEOUT, wait_for_waiters
 
 
-def test_dense_accumulator_gives_the_update_arrays_and_steps(make, run_thread):
+def test_update_gets_arrays_and_steps_from_a_dense_accumulator(make, run_thread):
     acc = make.dense("float32", (2,), expected_workers=2, max_per_worker=1)
     taken = []
 
@@ -30,7 +30,7 @@ def test_dense_accumulator_gives_the_update_arrays_and_steps(make, run_thread):
     np.testing.assert_array_equal([gradient for gradient, _ in taken], [[0.5, 0], [0.5, 1], [0.5, 2]])
 
 
-def test_pickled_one_has_workers_and_no_run_and_a_local_one_says_what_to_do(make):
+def test_unpickled_copy_can_only_create_workers_and_local_pickling_raises(make):
     acc = make_acc(make, 2, shared_name=make.shared_name())
     with gq.SyncReplicas(acc, 1, num_workers=2, update=ignore) as sync:
         if make.target == "local":
@@ -45,7 +45,7 @@ def test_pickled_one_has_workers_and_no_run_and_a_local_one_says_what_to_do(make
         assert sync.run(1, timeout=TIMEOUT) == 1
 
 
-def test_process_of_workers_only_cannot_run_and_closes_only_its_own_handle(make):
+def test_worker_only_instance_cannot_run_and_closes_only_its_own_handle(make):
     name = make.shared_name()
     acc = make_acc(make, 1, shared_name=name)
     other = make_acc(make, 1, shared_name=name)
@@ -59,7 +59,7 @@ def test_process_of_workers_only_cannot_run_and_closes_only_its_own_handle(make)
     assert acc.num_accumulated() == 1
 
 
-def test_signatures_are_the_specified_ones():
+def test_signatures_match_the_specification():
     def names(function):
         parameters = inspect.signature(function).parameters.values()
         return ", ".join(
@@ -103,7 +103,7 @@ def test_signatures_are_the_specified_ones():
         (1, {"group": "emb"}, "group: expected an AccumulatorGroup or an accumulator, got 'emb'"),
     ],
 )
-def test_arguments_that_cannot_be_are_rejected_and_nothing_has_changed(make, num_required, options, words):
+def test_invalid_arguments_raise_and_change_nothing(make, num_required, options, words):
     acc = make_acc(make, 3)
     arguments = {"group": acc, "num_workers": 3, "update": ignore, **options}
     with pytest.raises(gq.InvalidArgumentError) as caught:
@@ -112,12 +112,12 @@ def test_arguments_that_cannot_be_are_rejected_and_nothing_has_changed(make, num
     assert (acc.closed, acc.num_workers) == (False, 0)
 
 
-def test_group_that_does_not_know_its_workers_is_rejected_and_told_how(make):
+def test_group_without_expected_workers_is_rejected_with_advice(make):
     with pytest.raises(gq.InvalidArgumentError, match="create the group with these values"):
         gq.SyncReplicas(make.sparse("float32"), 2, num_workers=3, update=ignore)
 
 
-def test_several_gradients_of_a_worker_are_asked_for_twice_and_each_rejection_says_so(make):
+def test_max_per_worker_mismatch_says_to_set_it_in_both_places(make):
     acc = make_acc(make, 3, max_per_worker=2)
     with pytest.raises(gq.InvalidArgumentError, match="increase max_per_worker here and in the group"):
         gq.SyncReplicas(acc, 5, num_workers=3, update=ignore)
@@ -126,7 +126,7 @@ def test_several_gradients_of_a_worker_are_asked_for_twice_and_each_rejection_sa
     assert gq.SyncReplicas(acc, 5, num_workers=3, update=ignore, max_per_worker=2)
 
 
-def test_run_and_worker_reject_what_cannot_be(make, run_thread):
+def test_run_and_worker_reject_invalid_calls(make, run_thread):
     acc = make_acc(make, 2)
     with gq.SyncReplicas(acc, 2, num_workers=2, update=ignore) as sync:
         for number in (-1, 2, "0", None, 0.0):
@@ -144,7 +144,7 @@ def test_run_and_worker_reject_what_cannot_be(make, run_thread):
         assert run.result() == 0
 
 
-def test_update_is_given_the_step_if_it_asks_for_one(make):
+def test_update_gets_the_step_if_its_signature_asks_for_it(make):
     calls = []
 
     def with_a_default_of_another_kind(gradient, rate=0.1):
@@ -169,7 +169,7 @@ def test_update_is_given_the_step_if_it_asks_for_one(make):
     assert calls == ["gradient", 1, 2, 0.1, 4, 1]
 
 
-def test_repr_says_what_it_is(make):
+def test_repr_shows_the_quorum_and_the_worker_step(make):
     acc = make_acc(make, 3)
     sync = gq.SyncReplicas(acc, "all-1", num_workers=3, update=ignore)
     assert repr(sync).startswith("<SyncReplicas 'all-1' of 3 on <")

@@ -10,7 +10,7 @@ from tests.support import TIMEOUT
 
 @pytest.fixture
 def train(target, monkeypatch):
-    """Make a training of one number, which begins at 1."""
+    """A factory for training runs with a single weight, which starts at 1."""
     monkeypatch.setattr("gradquorum.training.worker._POLL_SECONDS", 0.02)
     made = []
 
@@ -28,7 +28,7 @@ def train(target, monkeypatch):
 
 
 def gradient(params):
-    """Of the loss w²."""
+    """Return the gradient of the loss w²."""
     return {"w": 2 * params.lookup({"w": None})["w"]}
 
 
@@ -76,7 +76,7 @@ def test_chief_that_is_a_worker_keeps_its_gradient_from_after_an_assign(train):
             assert params.export("w").item() == value / 2
 
 
-def test_backup_that_hangs_does_not_stop_training_after_an_assign(train, run_thread, monkeypatch, caplog):
+def test_hung_backup_worker_does_not_stop_training_after_an_assign(train, run_thread, monkeypatch, caplog):
     monkeypatch.setattr("gradquorum.training.assigns._PATIENCE_SECONDS", 0.01)
     sync, params = train(1, 2)
     hanging = sync.worker(1)

@@ -1,4 +1,4 @@
-"""`SyncReplicas`: who fails, deadlines, and the end."""
+"""`SyncReplicas`: failures, timeouts and shutdown."""
 
 import contextlib
 import logging
@@ -13,11 +13,11 @@ import gradquorum as gq
 from tests.replicas import apply_and_leave, ignore, make_acc, one
 from tests.support import TIMEOUT, wait_for_waiters, wait_until
 
-# Who fails
+# Failures
 
 
 @pytest.mark.parametrize("num_required", [2, 1, "all"])
-def test_exception_of_a_worker_reaches_run(make, run_thread, num_required):
+def test_worker_exception_is_raised_by_run(make, run_thread, num_required):
     acc = make_acc(make, 2)
 
     def work(sync):
@@ -37,7 +37,7 @@ def test_exception_of_a_worker_reaches_run(make, run_thread, num_required):
         assert error.__notes__ == ["raised by worker 1 of SyncReplicas"]
 
 
-def test_exception_of_a_worker_is_raised_after_the_round_at_hand(make):
+def test_worker_exception_is_raised_after_the_current_update(make):
     taken = []
     acc = make_acc(make, 2)
     with gq.SyncReplicas(acc, 1, num_workers=2, update=taken.append) as sync:
@@ -62,10 +62,10 @@ def test_exception_of_a_worker_is_raised_after_the_round_at_hand(make):
         worker.begin(timeout=TIMEOUT)
         worker.apply(one(0))
         sync._update._function = taken.append
-        assert sync.run(1, timeout=TIMEOUT) == 1  # it was raised once
+        assert sync.run(1, timeout=TIMEOUT) == 1  # The exception is raised only once.
 
 
-def test_exception_of_the_update_is_raised_and_nothing_is_published(make):
+def test_update_exception_is_raised_and_nothing_is_published(make):
     acc = make_acc(make, 1)
 
     def update(gradient):
@@ -79,7 +79,7 @@ def test_exception_of_the_update_is_raised_and_nothing_is_published(make):
 
 
 @pytest.mark.parametrize("end", [SystemExit, KeyboardInterrupt])
-def test_a_worker_that_exits_has_left_and_the_chief_continues(make, end):
+def test_chief_continues_after_a_worker_exits(make, end):
     acc = make_acc(make, 2)
     with gq.SyncReplicas(acc, "all", num_workers=2, update=ignore) as sync:
         apply_and_leave(sync, 0)
@@ -88,7 +88,7 @@ def test_a_worker_that_exits_has_left_and_the_chief_continues(make, end):
         assert sync.run(None, timeout=TIMEOUT) == 1
 
 
-def test_exception_of_a_worker_is_raised_also_by_a_run_without_a_number(make):
+def test_worker_exception_is_raised_by_an_unbounded_run(make):
     acc = make_acc(make, 2)
     with gq.SyncReplicas(acc, 2, num_workers=2, update=ignore) as sync:
         apply_and_leave(sync, 0)
@@ -98,7 +98,7 @@ def test_exception_of_a_worker_is_raised_also_by_a_run_without_a_number(make):
             sync.run(None, timeout=TIMEOUT)
 
 
-def test_a_closed_error_of_the_users_own_is_raised_and_not_taken_for_the_end(make):
+def test_unrelated_closed_error_is_not_mistaken_for_shutdown(make):
     acc, other = make_acc(make, 1), make.sparse("float32")
     other.close()
     with gq.SyncReplicas(acc, 1, num_workers=1, update=lambda gradient: other.take_grad(1)) as sync:
@@ -111,7 +111,7 @@ def test_a_closed_error_of_the_users_own_is_raised_and_not_taken_for_the_end(mak
             sync.run(1)
 
 
-def test_error_of_the_update_about_other_workers_is_raised_and_not_taken_for_the_end(make):
+def test_unrelated_unavailable_error_is_not_mistaken_for_shutdown(make):
     acc, other = make_acc(make, 1), make_acc(make, 1)
     other.worker(0).leave()
     with gq.SyncReplicas(acc, 1, num_workers=1, update=lambda gradient: other.take_grad(1)) as sync:
@@ -120,7 +120,7 @@ def test_error_of_the_update_about_other_workers_is_raised_and_not_taken_for_the
             sync.run(None)
 
 
-def test_run_says_when_the_last_backup_has_left(make, monkeypatch, caplog):
+def test_run_logs_when_the_last_backup_worker_has_left(make, monkeypatch, caplog):
     monkeypatch.setattr("gradquorum.training.sync_replicas._CHECK_BACKUPS_SECONDS", 0)
     with gq.SyncReplicas(make_acc(make, 2), 1, num_workers=2, update=ignore) as sync:
         backup = sync.worker(1)
@@ -135,10 +135,10 @@ def test_run_says_when_the_last_backup_has_left(make, monkeypatch, caplog):
     assert caplog.text.count("run: 1 of 2 workers are left") == 1
 
 
-# Deadlines and the end
+# Timeouts and shutdown
 
 
-def test_run_whose_time_is_over_says_have_need_and_who_is_missing(make):
+def test_run_timeout_reports_have_need_and_missing_workers(make):
     acc = make_acc(make, 4)
     with gq.SyncReplicas(acc, 3, num_workers=4, update=ignore) as sync:
         workers = [sync.worker(index) for index in range(3)]
@@ -157,10 +157,10 @@ def test_run_whose_time_is_over_says_have_need_and_who_is_missing(make):
         for worker in workers[1:]:
             worker.begin()
             worker.apply(one(worker.name))
-        assert sync.run(1, timeout=0) == 1  # nothing had changed
+        assert sync.run(1, timeout=0) == 1  # The timeout changed nothing.
 
 
-def test_worker_whose_gradient_was_dropped_has_been_heard_from(make):
+def test_worker_with_a_skipped_gradient_is_not_reported_missing(make):
     acc = make_acc(make, 2, on_nonfinite="skip")
     with gq.SyncReplicas(acc, 2, num_workers=2, update=ignore) as sync:
         worker = sync.worker(1)
@@ -171,7 +171,7 @@ def test_worker_whose_gradient_was_dropped_has_been_heard_from(make):
     assert caught.value.missing == (0,)
 
 
-def test_a_chief_that_waits_long_logs_who_is_missing(make, monkeypatch, caplog):
+def test_chief_logs_the_missing_workers_after_a_long_wait(make, monkeypatch, caplog):
     monkeypatch.setattr("gradquorum.targets.futures.FIRST_LOG_SECONDS", 0.0)
     acc = make_acc(make, 2)
     with gq.SyncReplicas(acc, 2, num_workers=2, update=ignore) as sync, caplog.at_level(logging.WARNING, "gradquorum"):
@@ -183,7 +183,7 @@ def test_a_chief_that_waits_long_logs_who_is_missing(make, monkeypatch, caplog):
     assert "published: 0;" in lines[0]
 
 
-def test_worker_that_waits_long_for_the_chief_logs_it(make, monkeypatch, caplog):
+def test_worker_logs_a_long_wait_for_the_chief(make, monkeypatch, caplog):
     monkeypatch.setattr("gradquorum.targets.futures.FIRST_LOG_SECONDS", 0.0)
     monkeypatch.setattr("gradquorum.training.worker._POLL_SECONDS", 0.05)
     with gq.SyncReplicas(make_acc(make, 1), 1, num_workers=1, update=ignore) as sync, sync.worker(0) as worker:
@@ -197,7 +197,7 @@ def test_worker_that_waits_long_for_the_chief_logs_it(make, monkeypatch, caplog)
 
 
 def num_threads():
-    """Return how many threads there are, but for those of the tests' server, one for each connection."""
+    """Return the number of threads, excluding the test server's connection threads."""
     return sum(thread.name != "gradquorum-connection" for thread in threading.enumerate())
 
 
@@ -231,7 +231,7 @@ def test_close_ends_run_and_all_workers_and_leaves_no_thread(make, run_thread):
         sync.worker(0)
 
 
-def test_a_worker_whose_apply_comes_after_the_end_ends_quietly(make):
+def test_apply_after_close_exits_the_worker_silently(make):
     acc = make_acc(make, 1)
     sync = gq.SyncReplicas(acc, 1, num_workers=1, update=ignore)
     with sync.worker(0) as worker:
@@ -241,7 +241,7 @@ def test_a_worker_whose_apply_comes_after_the_end_ends_quietly(make):
         raise AssertionError("the apply went on")
 
 
-def test_run_whose_update_closes_training_returns_although_workers_end_by_that(make):
+def test_run_returns_normally_when_update_closes_training(make):
     def update(gradient):
         sync.close()
         with worker:
@@ -254,7 +254,7 @@ def test_run_whose_update_closes_training_returns_although_workers_end_by_that(m
     assert sync.run(5, timeout=TIMEOUT) == 1
 
 
-def test_a_worker_that_fails_after_the_end_raises_its_error(make):
+def test_worker_exception_after_close_is_still_raised(make):
     sync = gq.SyncReplicas(make_acc(make, 1), 1, num_workers=1, update=ignore)
     with pytest.raises(ZeroDivisionError), sync.worker(0) as worker:
         sync.close()
@@ -263,7 +263,7 @@ def test_a_worker_that_fails_after_the_end_raises_its_error(make):
         raise ZeroDivisionError
 
 
-def test_a_worker_that_continues_after_it_has_left_is_told_so(make):
+def test_begin_after_leave_raises(make):
     sync = gq.SyncReplicas(make_acc(make, 1), 1, num_workers=1, update=ignore)
     with pytest.raises(gq.ClosedError, match="worker 0 has left"), sync.worker(0) as worker:
         worker.leave()
@@ -286,7 +286,7 @@ def test_workers_wait_for_the_next_run(make, run_thread):
         call.result()
 
 
-def test_a_round_that_was_interrupted_is_applied_before_its_step_is_published(make, monkeypatch):
+def test_interrupted_round_is_applied_before_its_step_is_published(make, monkeypatch):
     taken, published = [], []
     acc = make_acc(make, 1)
 
@@ -308,7 +308,7 @@ def test_a_round_that_was_interrupted_is_applied_before_its_step_is_published(ma
 
 
 @pytest.mark.parametrize("kind", ["sparse", "dense"])
-def test_update_gets_the_step_of_its_round_whatever_becomes_of_the_step_meanwhile(make, monkeypatch, kind):
+def test_update_gets_the_step_of_its_round_even_if_global_step_changes(make, monkeypatch, kind):
     options = {"expected_workers": 1, "max_per_worker": 1}
     acc = getattr(make, kind)("float32", (1, 1), **options)
     steps = []
@@ -323,7 +323,7 @@ def test_update_gets_the_step_of_its_round_whatever_becomes_of_the_step_meanwhil
 
 
 @pytest.mark.usefixtures("switch_often")
-def test_nobody_starves_and_nothing_is_lost_when_workers_come_and_go(make, run_thread):
+def test_no_starvation_or_lost_gradients_while_workers_join_and_leave(make, run_thread):
     num_workers, lives = 6, 12
     acc = make_acc(make, num_workers)
     total, accepted = [], [0] * num_workers
@@ -349,7 +349,7 @@ def test_nobody_starves_and_nothing_is_lost_when_workers_come_and_go(make, run_t
 
 
 @pytest.mark.parametrize("then", ["run", "set the step", "close"])
-def test_round_taken_when_ctrl_c_comes_is_the_next_run_s_or_dropped_with_a_word(make, caplog, then):
+def test_round_interrupted_by_ctrl_c_goes_to_the_next_run_or_is_logged_as_dropped(make, caplog, then):
     updates, published = [], []
     acc = make_acc(make, 1)
 
@@ -357,7 +357,7 @@ def test_round_taken_when_ctrl_c_comes_is_the_next_run_s_or_dropped_with_a_word(
         updates.append(gradient)
         published.append(acc.published_step)
 
-    def interrupt(frame, event, _):  # at the entry of a function, as a signal handler does
+    def interrupt(frame, event, _):  # Raise on function entry, as a signal handler does.
         if event == "call" and frame.f_code.co_name == "__exit__" and frame.f_back.f_code.co_name == "_wait":
             sys.setprofile(None)
             raise KeyboardInterrupt
@@ -385,7 +385,7 @@ def test_round_taken_when_ctrl_c_comes_is_the_next_run_s_or_dropped_with_a_word(
             assert (published, acc.published_step) == ([0], 1)
 
 
-def test_worker_without_a_chief_in_its_process_logs_its_traceback_before_it_leaves(make, caplog):
+def test_failing_worker_without_a_local_chief_logs_its_traceback(make, caplog):
     acc = make_acc(make, 1)
     sync = gq.SyncReplicas(acc, 1, num_workers=1, update=None)
     with pytest.raises(KeyError), sync.worker(0):
@@ -395,7 +395,7 @@ def test_worker_without_a_chief_in_its_process_logs_its_traceback_before_it_leav
 
 
 @pytest.mark.ray
-def test_run_says_what_a_watched_task_has_raised(ray_cluster):
+def test_run_reports_the_exception_of_a_watched_ray_task(ray_cluster):
     import gradquorum.ray as gqr
 
     @ray_cluster.remote

@@ -1,4 +1,4 @@
-"""`SyncReplicas` computes what one process computes."""
+"""`SyncReplicas` gives the same results as training in a single process."""
 
 import contextlib
 import threading
@@ -23,7 +23,7 @@ def members(reduction="MEAN"):
 
 
 class Turns:
-    """Lets workers go one after another, in an order given for each step."""
+    """A gate that lets workers proceed one at a time, in a given order for each step."""
 
     def __init__(self, orders):
         self._orders = orders
@@ -41,7 +41,7 @@ class Turns:
 
 
 class Model:
-    """A small factorisation whose gradients depend on its parameters in every bit."""
+    """A small factorization model whose gradients are sensitive to every bit of its parameters."""
 
     def __init__(self):
         rng = np.random.default_rng(5)
@@ -73,7 +73,7 @@ class Model:
 
 @pytest.mark.parametrize("reduction", MEMBERS)
 @pytest.mark.parametrize("num_required", [4, "all"])
-def test_all_of_m_in_worker_order_is_bitwise_identical_to_one_process(make, run_thread, reduction, num_required):
+def test_full_quorum_in_worker_order_is_bitwise_identical_to_one_process(make, run_thread, reduction, num_required):
     num_workers, num_rounds = 4, 6
     rng = np.random.default_rng(0)
     turns = Turns([rng.permutation(num_workers).tolist() for _ in range(num_rounds)])
@@ -106,7 +106,7 @@ def test_all_of_m_in_worker_order_is_bitwise_identical_to_one_process(make, run_
         assert_same_bits(getattr(trained, name), getattr(serial, name))
 
 
-def test_all_of_m_by_count_agrees_with_the_concatenated_batch(make, run_thread):
+def test_full_quorum_with_mean_by_count_matches_the_concatenated_batch(make, run_thread):
     num_workers, num_rounds, size = 4, 10, 16
     trained = Model()
 

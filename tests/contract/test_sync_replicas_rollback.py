@@ -35,7 +35,7 @@ def lower_and_let_run_publish(acc, older):
 def load(acc, older):
     while True:
         acc.discard()
-        with contextlib.suppress(gq.InvalidArgumentError):  # a worker came between
+        with contextlib.suppress(gq.InvalidArgumentError):  # A worker may have applied since the discard.
             return acc.load_state_dict(older)
 
 
@@ -65,7 +65,7 @@ def test_training_continues_from_the_step_that_was_set(make, run_thread, go_back
         call.result()
 
 
-def test_a_worker_whose_gradient_is_in_the_round_continues_waiting_after_the_step_was_lowered(make):
+def test_worker_with_an_accepted_gradient_keeps_waiting_after_a_rollback(make):
     acc = make_acc(make, 2)
     acc.set_global_step(5)
     acc.publish()
@@ -82,7 +82,7 @@ def test_a_worker_whose_gradient_is_in_the_round_continues_waiting_after_the_ste
         assert first.begin(timeout=TIMEOUT) == 3
 
 
-def test_a_stale_worker_begins_with_a_step_below_the_one_it_waited_for(make):
+def test_stale_worker_begins_at_the_lower_step_after_a_rollback(make):
     acc = make_acc(make, 2)
     acc.publish(4)
     with gq.SyncReplicas(acc, 1, num_workers=2, update=ignore) as sync:
@@ -92,7 +92,7 @@ def test_a_stale_worker_begins_with_a_step_below_the_one_it_waited_for(make):
         assert worker.apply(one(0)).status is gq.ApplyStatus.STALE
         acc.set_global_step(5)
         with pytest.raises(gq.DeadlineExceededError):
-            worker.begin(timeout=0)  # no parameters of the round's step are out
+            worker.begin(timeout=0)  # The current step has not been published.
         acc.publish(5)
         assert worker.begin(timeout=TIMEOUT) == 5
 
@@ -116,14 +116,14 @@ def test_chief_names_the_missing_workers_after_a_rollback(make):
         assert sync.run(1, timeout=TIMEOUT) == 1
 
 
-def test_a_worker_whose_late_gradient_is_rejected_begins_with_the_step_that_it_is_late_for(make):
+def test_worker_begins_at_the_current_step_after_its_late_gradient_is_rejected(make):
     acc = make_acc(make, 2, staleness=gq.Defer())
     with gq.SyncReplicas(acc, 2, num_workers=2, update=ignore) as sync:
         fast, late = sync.worker(0), sync.worker(1)
         late.begin()
         acc.set_global_step(1)
         assert late.apply(one(1)).status is gq.ApplyStatus.DEFERRED
-        assert late.apply(one(1)).status is gq.ApplyStatus.REFUSED  # the next round has one of it
+        assert late.apply(one(1)).status is gq.ApplyStatus.REFUSED  # The worker already has a deferred gradient.
         with pytest.raises(gq.DeadlineExceededError, match="begin: have 0, need 1"):
             late.begin(timeout=0)
         acc.publish(1)
@@ -133,7 +133,7 @@ def test_a_worker_whose_late_gradient_is_rejected_begins_with_the_step_that_it_i
         assert sync.run(1, timeout=TIMEOUT) == 1
 
 
-def test_a_worker_that_the_open_round_rejects_waits_for_the_next_one_also_within_a_window(make):
+def test_rejected_worker_waits_for_the_next_step_even_with_a_window(make):
     acc = make_acc(make, 2, staleness=gq.Window(1))
     with gq.SyncReplicas(acc, 1, num_workers=2, update=ignore) as sync:
         worker = sync.worker(0)
@@ -161,7 +161,7 @@ def test_worker_that_rejoined_after_the_save_is_present_after_a_rollback(make):
         assert sync.run(1, timeout=TIMEOUT) == 1
 
 
-def test_training_resumes_later_after_all_workers_have_left(make):
+def test_training_resumes_from_a_state_saved_after_all_workers_left(make):
     before = make_acc(make, 2)
     with gq.SyncReplicas(before, 2, num_workers=2, update=ignore) as sync:
         for index in range(2):
@@ -171,7 +171,7 @@ def test_training_resumes_later_after_all_workers_have_left(make):
     acc = make_acc(make, 2)
     acc.load_state_dict(state)
     with gq.SyncReplicas(acc, 2, num_workers=2, update=ignore) as sync:
-        with pytest.raises(gq.DeadlineExceededError):  # they have not come yet, and are waited for
+        with pytest.raises(gq.DeadlineExceededError):  # The chief waits, because the workers have not joined yet.
             sync.run(1, timeout=0.01)
         for index in range(2):
             apply_and_leave(sync, index)
@@ -180,7 +180,7 @@ def test_training_resumes_later_after_all_workers_have_left(make):
 
 
 @pytest.mark.parametrize("number", [10, 100])
-def test_workers_continue_from_a_state_in_which_they_were_further(make, number):
+def test_workers_continue_after_loading_a_state_with_higher_sequences(make, number):
     before = make_acc(make, 2)
     before.set_global_step(1)
     for sequence in range(number):
@@ -195,6 +195,6 @@ def test_workers_continue_from_a_state_in_which_they_were_further(make, number):
         acc.load_state_dict(before.state_dict())
         acc.publish()
         for worker in workers:
-            assert not worker.apply(one(worker.name))  # computed on the parameters from before
+            assert not worker.apply(one(worker.name))  # This gradient used the parameters from before the load.
             begin_and_apply(worker)
         assert sync.run(1, timeout=TIMEOUT) == 1

@@ -1,4 +1,4 @@
-"""`SyncReplicas`: who is late, who leaves, who comes back."""
+"""`SyncReplicas`: workers that are late, leave or rejoin."""
 
 import gc
 import logging
@@ -12,10 +12,10 @@ import gradquorum as gq
 from tests.replicas import apply_and_leave, ignore, make_acc, one
 from tests.support import TIMEOUT, times, wait_for_waiters
 
-# Who is late
+# Late workers
 
 
-def test_backup_worker_that_is_late_is_stale_and_begins_with_the_next_step(make):
+def test_late_backup_worker_is_stale_and_begins_at_the_next_step(make):
     taken = []
     acc = make_acc(make, 3)
     with gq.SyncReplicas(acc, 2, num_workers=3, update=taken.append) as sync:
@@ -34,7 +34,7 @@ def test_backup_worker_that_is_late_is_stale_and_begins_with_the_next_step(make)
     assert [gradient.workers for gradient in taken] == [(0, 1), (0, 2)]
 
 
-def test_a_stale_worker_waits_for_the_parameters_that_made_it_stale(make, run_thread):
+def test_stale_worker_waits_until_the_new_step_is_published(make, run_thread):
     acc = make_acc(make, 2)
     updating, may_go_on = threading.Event(), threading.Event()
 
@@ -48,7 +48,7 @@ def test_a_stale_worker_waits_for_the_parameters_that_made_it_stale(make, run_th
         slow.begin()
         fast.apply(one(0))
         run = run_thread(sync.run, 1, timeout=TIMEOUT)
-        assert updating.wait(TIMEOUT)  # the step has advanced; its parameters are not out
+        assert updating.wait(TIMEOUT)  # The step has advanced, but is not published yet.
         assert slow.apply(one(1)).status is gq.ApplyStatus.STALE
         with pytest.raises(gq.DeadlineExceededError):
             slow.begin(timeout=0)
@@ -57,7 +57,7 @@ def test_a_stale_worker_waits_for_the_parameters_that_made_it_stale(make, run_th
         assert run.result() == 1
 
 
-def test_a_worker_counts_max_per_worker_times_and_then_waits_for_the_next_step(make):
+def test_worker_waits_for_the_next_step_after_max_per_worker_gradients(make):
     acc = make_acc(make, 2, max_per_worker=2)
     with gq.SyncReplicas(acc, 3, num_workers=2, update=ignore, max_per_worker=2) as sync:
         first, second = sync.worker(0), sync.worker(1)
@@ -89,7 +89,7 @@ def test_a_skipped_gradient_does_not_starve_the_round(make, run_thread):
         call.result()
 
 
-def test_workers_begin_with_the_step_that_the_group_is_at(make, run_thread):
+def test_workers_begin_at_the_current_step_of_the_group(make, run_thread):
     acc = make_acc(make, 1)
     acc.set_global_step(5)
     steps = []
@@ -109,7 +109,7 @@ def test_workers_begin_with_the_step_that_the_group_is_at(make, run_thread):
 
 
 @pytest.mark.parametrize("staleness", [gq.Window(2), gq.Weighted("inverse"), gq.Defer()], ids=str)
-def test_late_gradient_that_a_policy_keeps_counts_and_its_worker_continues(make, staleness):
+def test_late_gradient_kept_by_a_policy_counts_and_its_worker_continues(make, staleness):
     taken = []
     acc = make_acc(make, 4, staleness=staleness)
 
@@ -125,7 +125,7 @@ def test_late_gradient_that_a_policy_keeps_counts_and_its_worker_continues(make,
         make_round([first, second, third])
         receipt = late.apply(one(3))
         assert receipt.lag == 1
-        if receipt.status is gq.ApplyStatus.DEFERRED:  # it joins the next round
+        if receipt.status is gq.ApplyStatus.DEFERRED:  # The gradient joins the next round.
             assert late.begin(timeout=0) == 1
             make_round([first, second, third])
         else:
@@ -137,10 +137,10 @@ def test_late_gradient_that_a_policy_keeps_counts_and_its_worker_continues(make,
         assert taken[-1].workers == (0, 1, 3)
 
 
-# Who leaves
+# Workers that leave
 
 
-def test_take_that_those_who_are_left_cannot_reach_ends_at_once(make, run_thread):
+def test_run_fails_at_once_when_the_remaining_workers_cannot_reach_the_quorum(make, run_thread):
     acc = make_acc(make, 64)
     with gq.SyncReplicas(acc, 60, num_workers=64, update=ignore) as sync:
         workers = [sync.worker(index) for index in range(64)]
@@ -155,7 +155,7 @@ def test_take_that_those_who_are_left_cannot_reach_ends_at_once(make, run_thread
     assert len(error.left) >= 5
 
 
-def test_fast_worker_does_not_close_the_step_without_the_slow_one(make):
+def test_fast_worker_cannot_complete_the_quorum_alone(make):
     acc = make_acc(make, 2)
     with gq.SyncReplicas(acc, 2, num_workers=2, update=ignore) as sync:
         fast = sync.worker(0)
@@ -167,8 +167,8 @@ def test_fast_worker_does_not_close_the_step_without_the_slow_one(make):
         assert (caught.value.have, caught.value.missing) == (1, (1,))
 
 
-def test_no_gradient_of_old_parameters_passes_as_fresh(make, run_thread, target):
-    """Each gradient says the step of the parameters that it was computed on: all of a round are of its step."""
+def test_gradients_from_old_parameters_are_never_accepted(make, run_thread, target):
+    """Each gradient's value is the step of the parameters that it used, which must equal the step of its round."""
     table = np.zeros((10, 1), np.float32)
     acc = make_acc(make, 3)
 
@@ -188,7 +188,7 @@ def test_no_gradient_of_old_parameters_passes_as_fresh(make, run_thread, target)
         call.result()
 
 
-def test_all_follows_the_workers_that_leave_and_come_back(make):
+def test_quorum_all_tracks_workers_that_leave_and_rejoin(make):
     taken = []
     acc = make_acc(make, 3)
     with gq.SyncReplicas(acc, "all", num_workers=3, update=taken.append) as sync:
@@ -203,7 +203,7 @@ def test_all_follows_the_workers_that_leave_and_come_back(make):
             worker.begin()
             worker.apply(one(worker.name))
         with pytest.raises(gq.DeadlineExceededError) as caught:
-            sync.run(1, timeout=0)  # the one that came back is waited for
+            sync.run(1, timeout=0)  # The chief waits for the worker that rejoined.
         assert (caught.value.have, caught.value.need, caught.value.missing) == (2, 3, (2,))
         workers[2].begin()
         workers[2].apply(one(2))
@@ -211,7 +211,7 @@ def test_all_follows_the_workers_that_leave_and_come_back(make):
     assert [gradient.workers for gradient in taken] == [(0, 1), (0, 1, 2)]
 
 
-def test_all_waits_for_those_who_have_not_joined_yet(make):
+def test_quorum_all_waits_for_workers_that_have_not_joined(make):
     acc = make_acc(make, 3)
     with gq.SyncReplicas(acc, "all", num_workers=3, update=ignore) as sync:
         apply_and_leave(sync, 0)
@@ -223,7 +223,7 @@ def test_all_waits_for_those_who_have_not_joined_yet(make):
         assert sync.run(1, timeout=TIMEOUT) == 1
 
 
-def test_all_counts_who_applied_before_leaving_and_waits_for_who_is_left(make, run_thread):
+def test_quorum_all_counts_departed_gradients_and_waits_for_live_workers(make, run_thread):
     taken = []
     acc = make_acc(make, 3)
     with gq.SyncReplicas(acc, "all", num_workers=3, update=taken.append) as sync:
@@ -233,14 +233,14 @@ def test_all_counts_who_applied_before_leaving_and_waits_for_who_is_left(make, r
         wait_for_waiters(acc, 1)
         leaving.leave()
         with pytest.raises(gq.DeadlineExceededError):
-            acc.wait_published(1, timeout=0.05)  # one gradient is here, and one worker: two are waited for
+            acc.wait_published(1, timeout=0.05)  # One gradient plus one live worker make a quorum of two.
         staying.begin()
         staying.apply(one(1))
         assert run.result() == 1
     assert taken[0].workers == (0, 1)
 
 
-def test_all_but_b_does_not_wait_for_b_of_those_that_are_there(make):
+def test_quorum_all_minus_b_does_not_wait_for_b_live_workers(make):
     taken = []
     acc = make_acc(make, 4)
     with gq.SyncReplicas(acc, "all-1", num_workers=4, update=taken.append) as sync:
@@ -258,11 +258,11 @@ def test_all_but_b_does_not_wait_for_b_of_those_that_are_there(make):
             worker.leave()
         workers[3].begin()
         workers[3].apply(one(3))
-        sync.run(1, timeout=TIMEOUT)  # of one, one is required
+        sync.run(1, timeout=TIMEOUT)  # With one worker left, the quorum is still one.
     assert [gradient.workers for gradient in taken] == [(0, 1, 2), (1, 2), (3,)]
 
 
-def test_all_but_b_follows_a_worker_that_leaves_while_the_chief_waits(make, run_thread):
+def test_quorum_all_minus_b_shrinks_when_a_worker_leaves_during_the_wait(make, run_thread):
     acc = make_acc(make, 3)
     with gq.SyncReplicas(acc, "all-1", num_workers=3, update=ignore) as sync:
         workers = [sync.worker(index) for index in range(3)]
@@ -270,11 +270,11 @@ def test_all_but_b_follows_a_worker_that_leaves_while_the_chief_waits(make, run_
         workers[0].apply(one(0))
         run = run_thread(sync.run, 1, timeout=TIMEOUT)
         wait_for_waiters(acc, 1)
-        workers[1].leave()  # two can come, so one is enough, though the take for two could still be served
+        workers[1].leave()  # With two workers left the quorum drops to one, although two is still reachable.
         assert run.result() == 1
 
 
-def test_fixed_number_that_the_rest_cannot_reach_ends_at_once_and_names_who_left(make, run_thread):
+def test_unreachable_fixed_quorum_fails_at_once_and_names_who_left(make, run_thread):
     acc = make_acc(make, 4)
     with gq.SyncReplicas(acc, 3, num_workers=4, update=ignore) as sync:
         workers = [sync.worker(index) for index in range(4)]
@@ -288,7 +288,7 @@ def test_fixed_number_that_the_rest_cannot_reach_ends_at_once_and_names_who_left
     assert "left: 1, 3" in str(error)
 
 
-def test_run_without_a_number_ends_when_all_have_left(make, run_thread):
+def test_unbounded_run_returns_when_all_workers_have_left(make, run_thread):
     acc = make_acc(make, 3)
 
     def work(sync, index):
@@ -307,7 +307,7 @@ def test_run_without_a_number_ends_when_all_have_left(make, run_thread):
     assert counts == [3, 2, 1]
 
 
-def test_run_without_a_number_returns_its_rounds_when_too_few_are_left_for_another_one(make, caplog):
+def test_unbounded_run_returns_its_round_count_when_too_few_workers_remain(make, caplog):
     acc = make_acc(make, 3)
     with gq.SyncReplicas(acc, 2, num_workers=3, update=ignore) as sync, caplog.at_level(logging.INFO, "gradquorum"):
         staying = sync.worker(2)
@@ -324,7 +324,7 @@ def test_run_without_a_number_returns_its_rounds_when_too_few_are_left_for_anoth
 
 
 @pytest.mark.parametrize("rule", ["all", "all-1", "all-2"])
-def test_run_with_a_number_says_when_all_have_left(make, rule):
+def test_bounded_run_raises_when_all_workers_have_left(make, rule):
     acc = make_acc(make, 3)
     with gq.SyncReplicas(acc, rule, num_workers=3, update=ignore) as sync:
         for index in range(3):
@@ -335,7 +335,7 @@ def test_run_with_a_number_says_when_all_have_left(make, rule):
     assert (caught.value.live, caught.value.needed, caught.value.left) == (0, 1, (0, 1, 2))
 
 
-def test_worker_that_applies_without_waiting_for_the_next_step_is_told_once(make, caplog):
+def test_applying_without_waiting_for_the_next_step_is_logged_once(make, caplog):
     acc = make_acc(make, 2)
     with gq.SyncReplicas(acc, 2, num_workers=2, update=ignore) as sync, sync.worker(0) as worker:
         statuses = [worker.apply(one(0)).status.name for _ in range(4)]
@@ -343,9 +343,9 @@ def test_worker_that_applies_without_waiting_for_the_next_step_is_told_once(make
     assert caplog.text.count("worker 0: a gradient was refused") == 1
 
 
-def test_a_process_without_an_update_keeps_nothing_of_workers_that_fail(make):
+def test_worker_only_instance_keeps_no_reference_to_worker_exceptions(make):
     class Failure(Exception):
-        """Weak references to exceptions need a class of one's own."""
+        """A subclass, because built-in exceptions do not support weak references."""
 
     failures = []
     with gq.SyncReplicas(make_acc(make, 1), 1, num_workers=1, update=None) as sync:

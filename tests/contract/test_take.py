@@ -20,14 +20,14 @@ from tests.support import (
 
 
 @pytest.mark.parametrize("number", [0, -1, -(2**63)])
-def test_num_required_not_positive_raises_at_once(acc, number):
+def test_non_positive_num_required_raises_at_once(acc, number):
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError) as caught:
         acc.take_grad(number)
     assert f"num_required must be positive, but was {number}" in str(caught.value)
 
 
 @pytest.mark.parametrize("number", [1.0, 1.5, "1", None, [1], np.array([1]), np.float32(1)])
-def test_num_required_that_is_no_integer_raises_at_once(acc, number):
+def test_non_integer_num_required_raises_at_once(acc, number):
     accept(acc, [0], [1.0])
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="num_required"):
         acc.take_grad(number)
@@ -55,7 +55,7 @@ def test_take_waits_until_the_quorum_is_reached(acc):
     assert_rows(taken, [0], [2.0])
 
 
-def test_take_returns_everything_accumulated_not_only_the_number_required(acc):
+def test_take_returns_all_accumulated_gradients_not_only_num_required(acc):
     for value in (1, 2, 3):
         accept(acc, [0], [value])
     taken = acc.take_grad(2, timeout=0)
@@ -72,7 +72,7 @@ def test_take_advances_the_step_by_one_and_empties_the_round(acc):
     assert taken.step == 41
 
 
-def test_result_unpacks_as_three_and_has_attributes(acc):
+def test_result_unpacks_as_a_triple_and_has_attributes(acc):
     accept(acc, [3, 0], [1.0, 2.0], worker="b")
     accept(acc, [3], [5.0], worker=2)
     accept(acc, [3], [6.0], worker="b")
@@ -118,7 +118,7 @@ def test_result_shape_is_the_declared_rows_then_the_dims_of_the_values(make, dec
      ((4, None), (0, 0), [4, 0]), ((4,), (0,), [4])],
     ids=str,
 )  # fmt: skip
-def test_result_of_nothing_but_empty_gradients_has_the_declared_dims_unknown_ones_as_0(make, declared, values, shape):
+def test_result_of_only_empty_gradients_uses_declared_dims_and_0_for_unknown(make, declared, values, shape):
     acc = make.sparse("float32", declared)
     accept(acc, [], np.zeros((0,), np.float32))
     taken = acc.take_grad(1, timeout=0)
@@ -137,7 +137,7 @@ def test_result_of_empty_gradients_with_a_row_shape_keeps_it(make):
     np.testing.assert_array_equal(taken.shape, [-1, 4])
 
 
-def test_result_written_to_by_its_owner_changes_nothing_else(acc):
+def test_writing_to_a_result_does_not_affect_later_takes(acc):
     accept(acc, [0], [1.0])
     first = acc.take_grad(1, timeout=0)
     first.values[:] = 99
@@ -146,7 +146,7 @@ def test_result_written_to_by_its_owner_changes_nothing_else(acc):
     assert_rows(acc.take_grad(1, timeout=0), [0], [1.0])
 
 
-def test_take_indexed_slices_is_the_same_as_slices(acc):
+def test_take_indexed_slices_grad_returns_the_mean_and_advances_the_step(acc):
     accept(acc, [3, 1], [1.0, 2.0])
     slices = acc.take_indexed_slices_grad(1, timeout=0)
     np.testing.assert_array_equal(slices.indices, [1, 3])
@@ -155,7 +155,7 @@ def test_take_indexed_slices_is_the_same_as_slices(acc):
     assert acc.global_step == 1
 
 
-def test_take_indexed_slices_takes_timeout_and_exact(make):
+def test_take_indexed_slices_grad_accepts_timeout_and_exact(make):
     acc = make.sparse("float32", (5, 1), compact=False)
     with pytest.raises(gq.DeadlineExceededError):
         acc.take_indexed_slices_grad(1, timeout=0)
@@ -164,7 +164,7 @@ def test_take_indexed_slices_takes_timeout_and_exact(make):
     np.testing.assert_array_equal(acc.take_indexed_slices_grad(2, timeout=0, exact=True).values, [[1.5]])
 
 
-def test_exact_takes_the_first_ones_and_leaves_the_rest_valid(make):
+def test_exact_take_returns_the_oldest_gradients_and_keeps_the_rest(make):
     acc = make.sparse("float32", (5, 1), compact=False)
     for value in (1, 2, 3, 10):
         accept(acc, [0], [value])
@@ -174,7 +174,7 @@ def test_exact_takes_the_first_ones_and_leaves_the_rest_valid(make):
     assert (acc.num_accumulated(), acc.global_step) == (0, 2)
 
 
-def test_exact_take_names_the_workers_that_have_a_name_and_no_others(make):
+def test_exact_take_lists_only_named_workers(make):
     acc = make.sparse("float32", (5, 1), compact=False)
     for worker in (None, "b", 1, None):
         accept(acc, [0], [1.0], worker=worker)
@@ -182,7 +182,7 @@ def test_exact_take_names_the_workers_that_have_a_name_and_no_others(make):
     assert acc.take_grad(1, timeout=0).workers == ()
 
 
-def test_exact_waiting_leaves_the_rest_to_the_next_waiter(make):
+def test_waiting_exact_take_leaves_the_rest_to_the_next_take(make):
     acc = make.sparse("float32", (5, 1), compact=False)
     first, second = acc.submit_take(2, exact=True), acc.submit_take(1, exact=True)
     for value in (1, 2, 3):
@@ -200,14 +200,14 @@ def test_exact_on_a_compacting_accumulator_raises_at_once(make, options):
 
 
 @pytest.mark.parametrize("timeout", [-1, -0.001, float("nan"), "1", [1]])
-def test_timeout_negative_or_no_number_raises(acc, timeout):
+def test_negative_or_non_numeric_timeout_is_rejected(acc, timeout):
     accept(acc, [0], [1.0])
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match="timeout"):
         acc.take_grad(1, timeout=timeout)
 
 
 @pytest.mark.parametrize("timeout", [float("inf"), 1e20])
-def test_timeout_huge_waits(acc, timeout):
+def test_take_with_a_huge_timeout_waits(acc, timeout):
     taken, _ = blocks_until(acc, lambda: acc.take_grad(1, timeout=timeout), lambda: accept(acc, [0], [1.0]))
     assert taken.num_gradients == 1
 
@@ -219,7 +219,7 @@ def test_timeout_zero_does_not_wait(acc):
     assert time.monotonic() - started < TIMEOUT
 
 
-def test_timeout_error_carries_and_prints_the_figures(acc):
+def test_timeout_error_reports_have_need_step_and_stale_count(acc):
     acc.set_global_step(7)
     accept(acc, [0], [1.0])
     for _ in range(3):
@@ -233,7 +233,7 @@ def test_timeout_error_carries_and_prints_the_figures(acc):
         assert words in str(error)
 
 
-def test_timeout_error_names_the_older_takes_that_come_first(acc):
+def test_timeout_error_mentions_older_queued_takes(acc):
     older = acc.submit_take(5), acc.submit_take(2)
     accept(acc, [0], [1.0])
     with pytest.raises(gq.DeadlineExceededError, match=r"calls in the queue: 2 \(the oldest needs 5\)"):
@@ -250,7 +250,7 @@ def test_timeout_waits_about_as_long_as_asked(acc):
 
 def test_timeout_of_a_take_serves_the_next_waiter_at_once(acc, run_thread):
     first = run_thread(acc.take_grad, 3, timeout=0.2)
-    wait_until(lambda: num_waiting(acc) or not first.running, "the first take")  # on a busy machine it is over already
+    wait_until(lambda: num_waiting(acc) or not first.running, "the first take")  # It may have timed out already.
     second = acc.submit_take(1)
     accept(acc, [0], [1.0])
     with pytest.raises(gq.DeadlineExceededError):
@@ -265,7 +265,7 @@ def test_take_after_a_timed_out_one_succeeds(acc):
     assert acc.take_grad(1, timeout=0).num_gradients == 1
 
 
-def test_discard_empties_the_open_round_and_tells_how_many(acc):
+def test_discard_empties_the_open_round_and_returns_the_count(acc):
     accept(acc, [0], [1.0])
     accept(acc, [0], [2.0])
     assert acc.discard() == 2
@@ -275,7 +275,7 @@ def test_discard_empties_the_open_round_and_tells_how_many(acc):
     assert_rows(acc.take_grad(1, timeout=0), [0], [5.0])
 
 
-def test_discard_forgets_the_row_shape_but_not_the_marks(make):
+def test_discard_resets_the_row_shape_but_keeps_sequences(make):
     acc = make.sparse("float32", None)
     accept(acc, [0], np.ones((1, 2), np.float32), worker="w", sequence=0)
     acc.discard()
@@ -283,7 +283,7 @@ def test_discard_forgets_the_row_shape_but_not_the_marks(make):
     assert apply(acc, [0], np.ones((1, 3), np.float32))
 
 
-def test_exact_take_of_gradients_without_rows_knows_no_row_shape_of_later_ones(make):
+def test_exact_take_of_empty_gradients_ignores_the_row_shape_of_later_ones(make):
     acc = make.sparse("float32", None, compact=False)
     accept(acc, [], np.zeros(0, np.float32))
     accept(acc, [1], np.ones((1, 3), np.float32))

@@ -1,4 +1,4 @@
-"""Weights that are computed from data: 0-d arrays, and 0 (docs/guarantees.md, "Weights")."""
+"""Weights that are computed from data: 0-d arrays, and a weight of 0 (docs/guarantees.md, "Weights")."""
 
 import ml_dtypes
 import numpy as np
@@ -24,7 +24,7 @@ def gradient(value):
     return {"table": ([1], column(value)), "bias": [value, value], "seen": [1.0]}
 
 
-def test_a_weight_may_be_an_array_without_dimensions(make):
+def test_weight_may_be_a_0d_array(make):
     acc = make.sparse("float32", (5, 1), **WEIGHTED)
     for value, weight in ((2, np.array(1)), (10, np.array(1, np.float16)), (10, ml_dtypes.bfloat16(2))):
         assert acc.apply_grad(np.array([0]), column(value), weight=weight)
@@ -37,7 +37,7 @@ def test_a_weight_may_be_an_array_without_dimensions(make):
      (np.array(-1), "expected 0, or a finite number above 0"), (np.array(NAN), "got nan")],
     ids=str,
 )  # fmt: skip
-def test_an_array_that_is_no_weight_is_rejected(make, weight, words):
+def test_invalid_weight_array_is_rejected(make, weight, words):
     acc = make.sparse("float32", (5, 1), **WEIGHTED)
     with unchanged(acc), pytest.raises(gq.InvalidArgumentError, match=words):
         acc.apply_grad([0], column(1), weight=weight)
@@ -53,7 +53,7 @@ def test_weight_0_counts_for_the_quorum_and_adds_nothing(make, on_nonfinite):
     assert_rows(acc.take_grad(3, timeout=0), [0], [2])
 
 
-def test_a_total_weight_of_0_divides_nothing(make):
+def test_total_weight_of_0_gives_empty_or_zero_results(make):
     sparse, dense = make.sparse("float32", **WEIGHTED), make.dense("float32", (2,), **WEIGHTED)
     group = make.group(members())
     for _ in range(2):
@@ -96,13 +96,13 @@ def test_a_late_gradient_of_weight_0_is_not_stale(make, staleness, seen):
     assert (taken["bias"].tolist(), taken["seen"].tolist()) == ([4, 4], [seen])
 
 
-def test_the_weight_of_a_lag_may_be_an_array_without_dimensions():
+def test_weight_function_may_return_a_0d_array():
     assert gq.Weighted(lambda lag: np.where(lag > 1, 0.25, 0.5)).weight(2) == 0.25
 
 
 @pytest.mark.linux
 @pytest.mark.slow
-def test_a_server_does_not_divide_rows_by_a_weight_of_0(monkeypatch):
+def test_server_rejects_rows_with_a_weight_of_0(monkeypatch):
     with gq.Server() as server:
         acc = gq.SparseConditionalAccumulator("float32", (5, 1), "w", target=server.address, **WEIGHTED)
         monkeypatch.setattr("gradquorum.api.base.without_weighted", lambda _, gradients: gradients)

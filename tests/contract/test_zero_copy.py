@@ -23,17 +23,17 @@ def test_copy_by_default_lets_the_caller_reuse_its_arrays_at_once(acc, indices):
 
 
 @only_local("what goes to a server is copied")
-def test_zero_copy_of_ascending_ids_reads_the_caller_s_values_and_says_so(acc):
+def test_zero_copy_with_ascending_ids_borrows_the_values(acc):
     values = column(2, 4)
     receipt = apply(acc, [0, 3], values, copy=False)
     assert receipt.lent
     assert not receipt.released
-    values[0] = 7  # which a caller must not do: it shows that nothing was copied
+    values[0] = 7  # Callers must not do this. It shows that nothing was copied.
     assert_rows(acc.take_grad(1, timeout=0), [0, 3], [7, 4])
 
 
 @only_local("what goes to a server is copied")
-def test_zero_copy_copies_the_ids_always(acc):
+def test_zero_copy_still_copies_the_ids(acc):
     ids = np.array([0, 3])
     assert acc.apply_grad(ids, column(2, 4), copy=False).lent
     ids[:] = 1
@@ -41,7 +41,7 @@ def test_zero_copy_copies_the_ids_always(acc):
 
 
 @pytest.mark.parametrize("indices", [[3, 0], [3, 3], [0, 0, 1]])
-def test_zero_copy_of_other_ids_keeps_the_ordered_copy_and_says_so(acc, indices):
+def test_zero_copy_with_unsorted_or_repeated_ids_falls_back_to_a_copy(acc, indices):
     values = np.ones((len(indices), 1), np.float32)
     receipt = apply(acc, indices, values, copy=False)
     assert not receipt.lent
@@ -62,7 +62,7 @@ def test_borrowing_one_member_of_a_group_marks_the_whole_gradient_as_borrowed(ma
 
 
 @pytest.mark.parametrize("values", [[[2.0], [4.0]], column(2, 4, dtype=">f4"), column(2, 0, 4)[::2]])
-def test_zero_copy_of_values_that_must_be_converted_is_right(acc, values):
+def test_zero_copy_with_values_that_need_conversion_gives_correct_results(acc, values):
     receipt = apply(acc, [0, 3], np.asarray(values, getattr(values, "dtype", np.float32)), copy=False)
     assert receipt
     assert_rows(acc.take_grad(1, timeout=0), [0, 3], [2, 4])
@@ -109,7 +109,7 @@ def test_borrowed_array_is_released_by_discard_and_close(make):
 
 
 @pytest.mark.parametrize("compact", [True, False])
-def test_borrowed_array_of_a_dropped_gradient_is_free_at_once(make, compact):
+def test_array_of_a_stale_gradient_is_released_at_once(make, compact):
     acc = make.sparse("float32", (5, 1), compact=compact)
     acc.set_global_step(3)
     receipt = apply(acc, [0], [1.0], local_step=2, copy=False)
@@ -119,7 +119,7 @@ def test_borrowed_array_of_a_dropped_gradient_is_free_at_once(make, compact):
 
 
 @pytest.mark.parametrize("copy", [True, False])
-def test_result_never_aliases_the_caller_s_arrays(make, copy):
+def test_result_never_aliases_the_input_arrays(make, copy):
     for acc in (make.sparse("float32", (5, 1)), make.sparse("float32", (5, 1), compact=False)):
         values = column(2, 4)
         apply(acc, [0, 3], values, copy=copy)
@@ -130,7 +130,7 @@ def test_result_never_aliases_the_caller_s_arrays(make, copy):
 
 
 @pytest.mark.parametrize("copy", [True, False])
-def test_dense_result_never_aliases_the_caller_s_array(make, copy):
+def test_dense_result_never_aliases_the_input_array(make, copy):
     acc = make.dense("float32", (2,))
     value = np.array([2, 4], np.float32)
     acc.apply_grad(value, copy=copy)
@@ -148,7 +148,7 @@ def test_dense_copy_by_default_lets_the_caller_reuse_its_array(make):
 
 @only_local("what goes to a server is copied")
 @pytest.mark.parametrize("in_parts", [False, True])
-def test_memory_that_its_owner_can_unmap_is_copied_instead_of_borrowed(acc, in_parts):
+def test_mmap_backed_array_is_copied_instead_of_borrowed(acc, in_parts):
     with mmap.mmap(-1, 8) as memory:
         ids, values = np.array([0, 3]), np.ndarray((2, 1), np.float32, memory)
         values[:] = 2
