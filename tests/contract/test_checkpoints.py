@@ -67,12 +67,17 @@ def fill(acc, rng, count, num_ids=300, rows=200, width=4):
         )
 
 
-@pytest.mark.parametrize("dtype", DTYPES)
-@pytest.mark.parametrize("reduction", ["MEAN", "SUM", "MEAN_BY_COUNT", "MEAN_BY_WEIGHT"])
+@pytest.mark.parametrize(
+    ("dtype", "reduction"),
+    [
+        (dtype, reduction)
+        for reduction in ("SUM", "MEAN", "MEAN_BY_COUNT", "MEAN_BY_WEIGHT")
+        for dtype in DTYPES
+        if reduction == "SUM" or not dtype.startswith("int")
+    ],
+)
 @pytest.mark.arithmetic
 def test_restored_accumulator_is_bitwise_identical_on_either_engine(make, other, tmp_path, dtype, reduction):
-    if dtype.startswith("int") and reduction != "SUM":
-        return
     acc = make.sparse(dtype, (300, 4), reduction_type=reduction)
     fill(acc, np.random.default_rng(3), 5)
     acc.save(tmp_path / "round")
@@ -409,11 +414,9 @@ def test_save_and_load_raise_after_close(make, tmp_path):
 
 
 @pytest.mark.no_ray
-def test_out_of_memory_in_load_or_state_dict_changes_nothing(make, engine):
-    if engine != "native":
-        return
-    from gradquorum import _native
-
+@pytest.mark.parametrize("engine", ["native"], indirect=True)
+def test_out_of_memory_in_load_or_state_dict_changes_nothing(make):
+    _native = pytest.importorskip("gradquorum._native")
     acc = make.sparse("float64")
     fill(acc, np.random.default_rng(0), 3)
     state = acc.state_dict()

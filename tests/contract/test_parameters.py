@@ -259,6 +259,11 @@ def test_invalid_constructor_arguments_raise_and_leave_the_group_unchanged(make,
     assert group.apply({}, local_step=9)  # A gradient for a future step is still accepted.
 
 
+def test_accumulator_in_place_of_a_group_is_rejected(acc):
+    with pytest.raises(gq.InvalidArgumentError, match=r"expected an AccumulatorGroup, .*\{'name': SparseSpec"):
+        gq.Parameters(acc, SGD())
+
+
 def test_oversized_tables_raise_and_report_the_needed_bytes(make):
     with pytest.raises(gq.ResourceExhaustedError, match="RowWiseAdagrad") as caught:
         gq.Parameters(make.group({"emb": gq.SparseSpec("float32", (2**40, 64))}), Adagrad())

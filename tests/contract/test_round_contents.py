@@ -43,16 +43,17 @@ def test_result_is_bitwise_identical_to_rows_added_in_order_of_acceptance(make, 
     check_same_bits_as_model(acc, gradients)
 
 
-@pytest.mark.parametrize("dtype", ["float16", "bfloat16", "float32"])
+def test_accumulate_dtype_float64_keeps_bfloat16_terms_that_float32_would_lose(make):
+    acc = make.sparse("bfloat16", (1, 1), reduction_type="SUM", accumulate_dtype="float64")
+    for value in 2.0**30, 1.0, -(2.0**30):
+        accept(acc, [0], np.array([[value]], as_dtype("bfloat16")))
+    assert_same_bits(acc.take_grad(3, timeout=0).values, np.ones((1, 1), as_dtype("bfloat16")))
+
+
+@pytest.mark.parametrize("dtype", ["float16", "float32"])  # The model would round bfloat16 twice.
 def test_accumulate_dtype_float64_sums_in_float64(make, dtype):
     gradients = random_gradients(np.random.default_rng(8), 12, 20, 3, as_dtype(dtype), unique=False)
     acc = make.sparse(dtype, (20, 3), accumulate_dtype="float64")
-    if dtype == "bfloat16":  # The reference model would round twice.
-        gradients = [(ids, np.round(rows.astype(np.float32)).astype(rows.dtype)) for ids, rows in gradients]
-        for ids, rows in gradients:
-            accept(acc, ids, rows)
-        assert acc.take_grad(12, timeout=0).values.dtype == as_dtype(dtype)
-        return
     check_same_bits_as_model(acc, gradients, accumulate_dtype="float64")
 
 

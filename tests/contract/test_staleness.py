@@ -9,7 +9,7 @@ import gradquorum as gq
 from gradquorum import ApplyStatus, Defer, Weighted, Window
 from gradquorum.core.inputs.staleness import from_words, to_words
 from tests.late import POLICIES, at_step, late, only_where_functions_are
-from tests.support import accept, assert_rows, column, unchanged
+from tests.support import TARGETS, accept, assert_rows, column, unchanged
 
 # Constructing policies
 
@@ -26,9 +26,8 @@ def test_custom_weight_function_is_accepted(make):
     assert make.sparse(staleness=Weighted(math.exp)).num_deferred == 0
 
 
-def test_custom_weight_function_is_rejected_on_remote_targets(make, target):
-    if target == "local":
-        return
+@pytest.mark.parametrize("target", [name for name in TARGETS if name != "local"], indirect=True)
+def test_custom_weight_function_is_rejected_on_remote_targets(make):
     with pytest.raises(gq.InvalidArgumentError, match=r"another process.*use 'inverse' or 'exponential'"):
         make.sparse(staleness=Weighted(math.exp))
 

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 import gradquorum as gq
+from tests.support import TIMEOUT
 
 torch = pytest.importorskip("torch")
 gqt = pytest.importorskip("gradquorum.torch")
@@ -143,7 +144,10 @@ def test_optimizer_with_extra_step_options_is_accepted():
 
     weight = torch.nn.Parameter(torch.ones(3))
     acc = gq.ConditionalAccumulator("float32", (3,), expected_workers=1, max_per_worker=1)
-    gq.SyncReplicas(acc, 1, num_workers=1, update=Optimizer([weight]))
+    with gq.SyncReplicas(acc, 1, num_workers=1, update=Optimizer([weight], lr=0.5)) as sync:
+        acc.apply_grad([1.0, 2.0, 3.0], worker=0)
+        sync.run(1, timeout=TIMEOUT)
+    assert weight.tolist() == [0.5, 0.0, -0.5]
 
 
 @pytest.mark.parametrize("set_to_none", [True, False])

@@ -226,7 +226,6 @@ def test_any_name_maps_to_a_file_inside_the_folder(folder, name):
     with serving(folder) as server:
         accept(sparse(server, name), [0], [1.0])
     assert len(files(folder)) == 1
-    assert folder.parent.joinpath("kept") == folder
     assert [path.name for path in folder.parent.iterdir()] == ["kept"]
     with serving(folder) as server:
         assert sparse(server, name).num_accumulated() == 1
